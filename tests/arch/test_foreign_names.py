@@ -36,7 +36,7 @@ NOT_FOREIGN = {
     "contrib/tryton.py": "_request",
     "_core/execution/workflow.py": "_is_store_down",
     "_core/model/": "_celeriac_convert_hints _idle_request _source",
-    "_core/pools/": "isolate make_guard",
+    "_core/pools/": "isolate make_shield",
     "_settings/": """_PORT _added _base_dir _derived _is_loading _lock _mutable_defaults _on_loaded _pending _read_again
         _reported _source""",
     "testing/": "_schedules undo",

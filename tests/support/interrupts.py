@@ -16,7 +16,7 @@ from typing import Any
 import celeriac
 from celeriac import exceptions
 from celeriac._core.model.errors import SoftTimeLimitExceeded
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 
 PACKAGE = Path(celeriac.__file__).parent
 TRACED_PATHS = (
@@ -40,9 +40,9 @@ class Breaker:
         if event == "line" and is_first_of_line(frame.f_code, frame.f_lineno, frame.f_lasti):
             self.lines += 1
             if self.lines == self.at:
-                if not shield.mine.inside:
+                if not shields.mine.inside:
                     raise SoftTimeLimitExceeded
-                shield.mine.pending_interrupt = SoftTimeLimitExceeded()
+                shields.mine.pending_interrupt = SoftTimeLimitExceeded()
         return self
 
 
@@ -67,8 +67,8 @@ def broken_at(line: int, call: Callable[[], Any]) -> bool:
         sys.settrace(before)
         gc.enable()
     assert sys.exc_info() == (None, None, None)
-    assert shield.mine.inside == 0
-    shield.mine.close()
+    assert shields.mine.inside == 0
+    shields.mine.close()
     return breaker.lines >= line
 
 

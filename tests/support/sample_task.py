@@ -51,13 +51,13 @@ class SampleTask:
     def after_return(self, status, retval, task_id, args, kwargs, einfo):
         self.calls.append(("after_return", status, einfo))
 
-    def run_guards(self, delivery, final_state):
+    def run_interceptors(self, delivery, final_state):
         return ()
 
     def find_revoked(self, task_ids):
         return {}
 
-    def has_blocking_guards(self):
+    def has_blocking_interceptors(self):
         return False
 
     def has_chord_store(self):

@@ -60,7 +60,7 @@ from celeriac._core.model.marks.replacements import WATCHED_PROPERTY
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Serializer
 from celeriac._core.model.runs.context import Context, finished_run_id, get_current_run, get_worker_run, peek_run
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.rules.options import override_route
 from celeriac._core.rules.prepare import prepare
@@ -109,7 +109,7 @@ def make_call(
     if is_in_task:
         parent = _calling_request()
         # A time limit raised here would be mistaken for an encoding error.
-        shield.mine.enter()
+        shields.mine.enter()
 
     try:
         # A map, and a call with `route_name`, take their route from another task.
@@ -155,7 +155,7 @@ def make_call(
             message = _with_confirm_option(producer_for(app, options).facts(), message, call.confirm_publish)
     finally:
         if is_in_task:
-            shield.mine.leave()
+            shields.mine.leave()
 
     return _ready_to_publish(resolved, call, message, options, on_published)
 

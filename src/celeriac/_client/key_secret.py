@@ -21,7 +21,7 @@ from typing import cast
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, DecodeError, ImproperlyConfigured
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac._core.wire.serialization.encryption import EncryptedSerializer
 from celeriac._settings import Settings
 from celeriac._settings.serializers import key_ring_names
@@ -80,7 +80,7 @@ def _read_secret(conf: Settings) -> bytes:
     key_ring_names(conf)  # checks the keys
     keys = conf["encryption_keys"]
 
-    shield.mine.enter()  # a time limit must not interrupt the store's connection
+    shields.mine.enter()  # a time limit must not interrupt the store's connection
     try:
         return _shared_secret(cast("AppLike", conf.owner)._celeriac.state_store.open("the digests of keys"), keys)
     except BackendUnavailable as exc:
@@ -91,7 +91,7 @@ def _read_secret(conf: Settings) -> bytes:
             raise
         return _derived_from(keys[0])  # without a state store, no digest is kept that a rotation could split
     finally:
-        shield.mine.leave()
+        shields.mine.leave()
 
 
 def _shared_secret(store: AtomicKvStore, keys: Sequence[str | bytes]) -> bytes:

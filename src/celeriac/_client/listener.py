@@ -22,7 +22,7 @@ from celeriac._client.loops import DeferredCall, copy_error, dispatch_calls
 from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import ResultWatch
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac._core.model.states import PENDING, READY_STATES
 
 if TYPE_CHECKING:
@@ -93,13 +93,13 @@ class ResultListener:
     def add(self, subscriptions: Sequence[ResultSubscription]) -> None:
         """Register subscriptions without blocking."""
         # The caller may be a task. The shield defers the exception of its time limit, which could leave the lock held.
-        guard = shield.mine
-        guard.enter()
+        shield = shields.mine
+        shield.enter()
         try:
             with self._lock:
                 calls = self._add_locked(subscriptions)
         finally:
-            guard.leave()
+            shield.leave()
         if calls:
             dispatch_calls(
                 (subscription.loop, (subscription.callback, (record, None))) for subscription, record in calls
@@ -136,13 +136,13 @@ class ResultListener:
 
     def drop(self, subscriptions: Sequence[ResultSubscription]) -> None:
         """Remove subscriptions. Those that have received a final record are already removed."""
-        guard = shield.mine
-        guard.enter()
+        shield = shields.mine
+        shield.enter()
         try:
             with self._lock:
                 self._drop_locked(subscriptions)
         finally:
-            guard.leave()
+            shield.leave()
 
     def _drop_locked(self, subscriptions: Sequence[ResultSubscription]) -> None:
         unwatched_ids: list[str] = []

@@ -49,7 +49,7 @@ from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac._core.model.message import Message, confirmed
 from celeriac._core.model.ports import Broker, ImplicitTransactions, PendingChanges
 from celeriac._core.model.runs.context import TASK_SCOPED
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac._core.model.stores.blobs import PublishTarget
 from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.runtime.alchemy import is_asynchronous, unscoped
@@ -467,13 +467,13 @@ class MessageProducer:
         began_at = time.monotonic()
         # `_attempt` is inlined here because every message takes this path.
         # The caller may be a task, whose time limit raises an exception at any instruction. This thread's shield defers
-        # that exception until the publish has ended. The uses of `guard` are its `enter` and `leave`, inlined too.
-        guard = shield.mine
-        guard.inside += 1
+        # that exception until the publish has ended. The uses of `shield` are its `enter` and `leave`, inlined too.
+        shield = shields.mine
+        shield.inside += 1
         try:
             try:
-                if guard.pending_interrupt is not None:
-                    guard.raise_if_sent()
+                if shield.pending_interrupt is not None:
+                    shield.raise_if_sent()
                 broker = self._broker
                 if broker is None or began_at >= self._mark_due_at:
                     broker = self.checked_broker()
@@ -484,9 +484,9 @@ class MessageProducer:
                 else:
                     broker.publish(self.offload_bodies((message,)))
             finally:
-                guard.inside -= 1
-                if guard.pending_interrupt is not None:
-                    guard.out()
+                shield.inside -= 1
+                if shield.pending_interrupt is not None:
+                    shield.out()
         except retries.errors as exc:
             self._retry_publish([message], retries, exc, began_at)
         else:
@@ -751,12 +751,12 @@ class MessageProducer:
 
     def _attempt(self, messages: list[Message]) -> None:
         """Publish once, shielded from time limits, which could leave a broker half open or a lock held forever."""
-        guard = shield.mine
-        guard.enter()
+        shield = shields.mine
+        shield.enter()
         try:
             self._prepare_target().publish(messages)
         finally:
-            guard.leave()
+            shield.leave()
         self._notify_sent(messages)
 
     def _prepare_target(self) -> PublishTarget:

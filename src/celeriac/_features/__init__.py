@@ -27,7 +27,7 @@ Conventions
 
 Since the lower layers cannot import a feature, they call it through protocols, on objects that they are given:
 
-- A child asks the task for the guards of a delivery, and calls them through `RunGuard` (`worker/child/guards.py`).
+- A child asks the task for the guards of a delivery, and calls them through `RunInterceptor` (`worker/child/interceptors.py`).
   `app/task_internals.py` creates them, in the order in which they decide: equal calls, then durable or atomic.
 - `AsyncResult` calls the object in `results.py`, through `ResultFeaturesLike` (`_client/protocols.py`).
 - A `Run` (`_core/model/runs/context.py`) has the attributes `durable`, `atomic` and `output`, which are None unless the
@@ -57,8 +57,8 @@ Adding a feature
 3. Keep the data in the state store, so that no adapter has to change, and add each family of keys to
    `_core/model/stores/state_keys.py`. A feature that needs code in every store, a new port or a new process needs a design
    decision (ADR) that says why.
-4. If the feature decides whether a message runs, write a `RunGuard` and return it from `run_guards` in
-   `app/task_internals.py`. If the guard waits for a store, extend `has_blocking_guards` too. Import the feature inside
+4. If the feature decides whether a message runs, write a `RunInterceptor` and return it from `run_interceptors` in
+   `app/task_internals.py`. If the guard waits for a store, extend `has_blocking_interceptors` too. Import the feature inside
    the function, so that programs which do not use it do not load it.
 5. If the option holds only for a call that has a message of its own, add it to `_client/own_message.py`. The task is
    then sent instead of called when it is part of a map or is an error callback.

@@ -14,7 +14,7 @@ from celeriac._client.producer import MessageProducer
 from celeriac._core.model.errors import OperationalError
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Bus
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac.events.dispatcher import BUFFER_LIMIT, Dispatcher
 from celeriac.events.messages import EVERYTHING, EXCHANGE
@@ -152,8 +152,8 @@ def send_from_task(app: Celeriac, kind: str, hostname: str | None, fields: dict[
     Raises:
         EncodeError: A field cannot be serialized.
     """
-    guard = shield.mine
-    guard.enter()  # a time limit raised here could leave the connection in mid-operation
+    shield = shields.mine
+    shield.enter()  # a time limit raised here could leave the connection in mid-operation
     try:
         dispatcher = Dispatcher(Events(app), hostname, buffer_while_offline=False)
         try:
@@ -161,7 +161,7 @@ def send_from_task(app: Celeriac, kind: str, hostname: str | None, fields: dict[
         except (OperationalError, NotImplementedError) as exc:
             log.warning("Could not send a task event: %s", exc, extra={"action": "task_event_lost", "data": fields})
     finally:
-        guard.leave()
+        shield.leave()
 
 
 def make_sent_event_publisher(app: Celeriac, producer: MessageProducer) -> Callable[[Sequence[Message]], None]:

@@ -112,7 +112,7 @@ if TYPE_CHECKING:
     from celeriac._core.model.runs.run import JobResult
     from celeriac.app.base import Celeriac
     from celeriac.app.task import TaskBase
-    from celeriac.worker.child.guards import DeliveredCall, GuardSource, RunGuard
+    from celeriac.worker.child.interceptors import DeliveredCall, InterceptorSource, RunInterceptor
 
 _HOOKS_AFTER: Mapping[str, tuple[str, ...]] = {
     STARTED: ("on_success", "on_failure", "on_retry", "after_return"),
@@ -881,50 +881,50 @@ class TaskInternals:
         internals = getattr(function, "_celeriac", None)  # also finds the task behind the proxy of `shared_task`
         return internals.task if isinstance(internals, TaskInternals) and internals.is_bound else None
 
-    def run_guards(self, delivery: DeliveredCall, final_state: FinalState | None) -> Sequence[RunGuard]:
+    def run_interceptors(self, delivery: DeliveredCall, final_state: FinalState | None) -> Sequence[RunInterceptor]:
         """Return the guards of a delivery, in the order in which they decide. Each feature loads at its first use."""
         policy = delivery.builder.policy
-        guards: list[RunGuard] = []
+        interceptors: list[RunInterceptor] = []
         # This guard comes first, because equal calls regard a replacement as lost if it has no record.
         if is_watched(delivery.message) or holds_back_others(policy, delivery.builder.fields):
-            from celeriac._features.equal_calls.replacement_guard import ReplacementGuard
+            from celeriac._features.equal_calls.replacement_interceptor import ReplacementInterceptor
 
-            guards.append(ReplacementGuard(delivery, self.task.app))
+            interceptors.append(ReplacementInterceptor(delivery, self.task.app))
         # A message that has already ended a member of `durable.call` must not run again.
         # `history` is 0 at the first delivery. A member has a callback, a chain or a chord (`is_linked`).
         may_have_run = delivery.history > 0 or final_state is not None
         if may_have_run and delivery.builder.fields.is_linked:
-            from celeriac._features.durable.member_ends import MemberGuard
+            from celeriac._features.durable.member_ends import MemberInterceptor
 
-            guards.append(MemberGuard(delivery, self.task))
+            interceptors.append(MemberInterceptor(delivery, self.task))
         if policy.compares_calls:
-            from celeriac._features.equal_calls.guard import EqualCallGuard
+            from celeriac._features.equal_calls.interceptor import EqualCallInterceptor
 
-            guards.append(EqualCallGuard(delivery, self.task))
+            interceptors.append(EqualCallInterceptor(delivery, self.task))
         # A timer of a durable task may still arrive after the option `durable` was removed. Its property identifies it.
         if policy.is_durable or COPY_PROPERTY in delivery.builder.fields.properties:
-            from celeriac._features.durable.guard import DurableGuard
+            from celeriac._features.durable.interceptor import DurableInterceptor
 
-            return [*guards, DurableGuard(delivery, self.task)]
+            return [*interceptors, DurableInterceptor(delivery, self.task)]
         if policy.is_atomic:
-            from celeriac._features.atomic.guard import AtomicGuard
+            from celeriac._features.atomic.interceptor import AtomicInterceptor
 
-            guards.append(AtomicGuard(delivery, self.task))
+            interceptors.append(AtomicInterceptor(delivery, self.task))
         # A run that repeats a task withdraws the values that the earlier attempt has emitted.
         if policy.batch is None and (delivery.history or STREAMS_PROPERTY in delivery.builder.fields.properties):
-            from celeriac._features.output.guard import OutputGuard
+            from celeriac._features.output.interceptor import OutputInterceptor
 
-            guards.append(OutputGuard(delivery))
-        return guards
+            interceptors.append(OutputInterceptor(delivery))
+        return interceptors
 
     def end_member(self, workflow: Workflow, result: JobResult) -> JobResult:
-        """See `GuardSource.end_member`."""
+        """See `InterceptorSource.end_member`."""
         from celeriac._features.durable.member_ends import end_member  # imported lazily: rarely needed
 
         return end_member(self.task, workflow, result)
 
-    def has_blocking_guards(self) -> bool:
-        """See `GuardSource.has_blocking_guards`."""
+    def has_blocking_interceptors(self) -> bool:
+        """See `InterceptorSource.has_blocking_interceptors`."""
         policy = self.policy
         return policy.is_durable or policy.compares_calls
 
@@ -1049,4 +1049,4 @@ def refuse_dependencies(task_name: str, function: Callable[..., Any]) -> None:
 
 if TYPE_CHECKING:
     # A child only casts to this protocol, so nothing else would check it.
-    _GUARD_SOURCE: type[GuardSource] = TaskInternals
+    _INTERCEPTOR_SOURCE: type[InterceptorSource] = TaskInternals

@@ -24,11 +24,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac._core.execution.preloads import preloads
-from celeriac._core.execution.thread_interrupts import ThreadGuard
+from celeriac._core.execution.thread_interrupts import ThreadShield
 from celeriac._core.logs.capture import capture_logs
 from celeriac._core.model.calls.policy import PoolPolicy, TaskPolicy
 from celeriac._core.model.runs.run import Runnable
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac._core.pools.hosts import ChildLimits, Sockets
 from celeriac._core.pools.pool import HostedPool, records_needed
 from celeriac._core.pools.prefork import PreforkHost, SlotRef
@@ -76,7 +76,7 @@ class _ChildThread:
 
     def __init__(self, data_socket: socket.socket) -> None:
         self.data_socket = data_socket
-        self.guard: ThreadGuard | None = None
+        self.shield: ThreadShield | None = None
         """The object through which another thread raises an exception in this one. The thread sets it at its start."""
         self.job_slot: JobSlot | None = None
         """The object that runs the thread's jobs. The thread sets it at its start."""
@@ -84,16 +84,16 @@ class _ChildThread:
 
     def send_interrupt(self, error: BaseException) -> None:
         """Raise `error` in the running task, if there is one."""
-        guard = self.guard
+        shield = self.shield
         job_slot = self.job_slot
-        if guard is None or job_slot is None:
+        if shield is None or job_slot is None:
             return
         # A step of a durable task that has a time limit of its own may postpone the interrupt.
         if delay_s := job_slot.postponement_s(error):
             timer = threading.Timer(delay_s, self._send_postponed, (job_slot.job, error))
             timer.daemon = True
             timer.start()
-        elif guard.send_interrupt(error, lambda: job_slot.accept_interrupt(error)):
+        elif shield.send_interrupt(error, lambda: job_slot.accept_interrupt(error)):
             job_slot.wake_coroutine()
 
     def _send_postponed(self, job: object, error: BaseException) -> None:
@@ -165,15 +165,15 @@ class ThreadSpawner:
 
     def _run_child(self, child: int, thread: _ChildThread, sockets: Sockets, record: int) -> None:
         status = "left"
-        thread.guard = ThreadGuard()
-        shield.mine = thread.guard
+        thread.shield = ThreadShield()
+        shields.mine = thread.shield
 
         env = make_env(self._config, self._tasks, self.slot_table.is_stopping)
         slot_ref = SlotRef(self.slot_table, record)
         start_inspector(env, sockets, slot_ref, os.getpid(), owns_process=False)
         capture_logs()
 
-        job_slot = JobSlot(self._tasks, env, thread.guard)
+        job_slot = JobSlot(self._tasks, env, thread.shield)
         thread.job_slot = job_slot
         config = self._config
         limits = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)

@@ -108,15 +108,15 @@ def execute(
                     value = run_body(run, value)
             finally:
                 run.in_body = False
-                if run.guard is not None:
-                    run.guard.close()  # discards an interrupt from another thread that has not been raised yet
+                if run.shield is not None:
+                    run.shield.close()  # discards an interrupt from another thread that has not been raised yet
         except run.propagates:
             raise
         except BaseException as error:  # noqa: BLE001 - whatever a body raises is what became of it
-            if run.guard is not None:
+            if run.shield is not None:
                 # Another thread may have interrupted the finally block.
                 run.in_body = False
-                run.guard.close()
+                run.shield.close()
             outcome = raised_outcome(error, clock.monotonic() - started)
         else:
             outcome = Outcome(states.SUCCESS, value, None, None, None, clock.monotonic() - started)

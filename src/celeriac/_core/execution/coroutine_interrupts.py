@@ -16,7 +16,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from celeriac._core.model.errors import SoftTimeLimitExceeded, TaskError, WorkerTerminate
-from celeriac._core.model.runs.shield import Guard
+from celeriac._core.model.runs.shield import Shield
 from celeriac._core.model.runs.task_exit import TerminateExit, TimeLimitExit
 
 if TYPE_CHECKING:
@@ -97,19 +97,19 @@ class InterruptibleCoroutine:
         return 0 if uncancel is None else uncancel()
 
 
-class GuardedCoroutine(InterruptibleCoroutine):
+class ShieldedCoroutine(InterruptibleCoroutine):
     """An interruptible coroutine that other threads may interrupt only while its own code runs.
 
     Another thread interrupts with an asynchronous exception, which must not arrive in the code of the event loop. The
-    thread's `Guard` holds such an exception back between `enter` and `leave`. The caller must have entered the guard
+    thread's `Shield` holds such an exception back between `enter` and `leave`. The caller must have entered the guard
     before it runs the loop.
     """
 
-    __slots__ = ("_guard",)
+    __slots__ = ("_shield",)
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], guard: Guard) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], shield: Shield) -> None:
         super().__init__(coroutine)
-        self._guard = guard
+        self._shield = shield
         self.send = self._send
 
     def throw(self, error: BaseException, value: object = None, traceback: object = None) -> Any:
@@ -126,18 +126,18 @@ class GuardedCoroutine(InterruptibleCoroutine):
         interrupt can also arrive in this method, where it would miss the coroutine. It is then thrown into the
         coroutine in another turn of the loop below.
         """
-        guard = self._guard
-        depth = guard.inside
+        shield = self._shield
+        depth = shield.inside
 
         while True:
             try:
-                guard.leave()
+                shield.leave()
                 try:
                     return call(value)
                 finally:
-                    guard.enter()
+                    shield.enter()
             except INTERRUPT_ERRORS as error:
-                guard.inside = depth
+                shield.inside = depth
                 if is_finished(self.coroutine):
                     raise
 

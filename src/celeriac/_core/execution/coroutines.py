@@ -53,13 +53,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from celeriac._core.execution.coroutine_interrupts import (
     INTERRUPT_ERRORS,
-    GuardedCoroutine,
     InterruptibleCoroutine,
+    ShieldedCoroutine,
     is_between_steps,
     unwrap_interrupt,
 )
 from celeriac._core.model.runs.context import get_current_run, get_worker_run
-from celeriac._core.model.runs.shield import Guard, shielded
+from celeriac._core.model.runs.shield import Shield, shielded
 from celeriac._core.runtime.django_threads import adopt_locals
 from celeriac._core.runtime.event_loop import (
     CLEANUP_S,
@@ -93,8 +93,8 @@ class CoroutineRunner:
         guard: The guard of the creating thread, if other threads may interrupt it.
     """
 
-    def __init__(self, guard: Guard | None = None) -> None:
-        self._guard = guard
+    def __init__(self, shield: Shield | None = None) -> None:
+        self._shield = shield
         self._thread = threading.get_ident()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = 0
@@ -130,20 +130,20 @@ class CoroutineRunner:
         else:
             return asyncio.run(coroutine)
 
-        guard = self._guard
-        if guard is None:
+        shield = self._shield
+        if shield is None:
             return run_to_end(coroutine)
 
         # An interrupt from another thread must not arrive in the code of the loop, so that code runs shielded.
         try:
-            guard.enter()
+            shield.enter()
         except BaseException:
             coroutine.close()
             raise
         try:
             return run_to_end(coroutine)
         finally:
-            guard.leave()
+            shield.leave()
 
     def run_hook(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run an async hook or signal receiver in a worker.
@@ -151,7 +151,7 @@ class CoroutineRunner:
         If another thread is running the shared loop, the hook runs on that loop, because the connections that the
         tasks have opened work only there.
         """
-        is_beside_loop = self._guard is not None and loop_of_tasks().is_running()
+        is_beside_loop = self._shield is not None and loop_of_tasks().is_running()
         if is_beside_loop and not has_green_threads():
             return shielded(self._run_on_shared_loop)(coroutine)
         return self(coroutine)
@@ -193,13 +193,13 @@ class CoroutineRunner:
 
     def _deliver(self, interruptible: InterruptibleCoroutine) -> None:
         """Raise the guard's deferred interrupt in the suspended coroutine. Called on the loop's thread."""
-        guard = self._guard
-        if guard is None or interruptible is not self.interruptible:
+        shield = self._shield
+        if shield is None or interruptible is not self.interruptible:
             return
 
-        if isinstance(guard.pending_interrupt, BaseException):
-            error = guard.pending_interrupt
-            guard.pending_interrupt = None
+        if isinstance(shield.pending_interrupt, BaseException):
+            error = shield.pending_interrupt
+            shield.pending_interrupt = None
             interruptible.break_in(error)
 
     def _run_on_shared_loop(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
@@ -214,7 +214,7 @@ class CoroutineRunner:
             # Django keeps state such as the time zone in `asgiref.Local` objects, whose values the loop's thread sees
             # only after adopting them. That is done only for a runner with a guard. Any other caller may itself be
             # inside a call of asgiref, whose own locals name the caller's thread and would be adopted too.
-            if self._guard is not None:
+            if self._shield is not None:
                 adopt_locals()
             self.interruptible = interruptible
             loop.call_soon(self._deliver, interruptible)  # an interrupt that arrived before this step
@@ -240,8 +240,8 @@ class CoroutineRunner:
         loop = _prepared(chosen_loop)
 
         unwrapped = _unwrap_interrupts(coroutine)
-        guard = self._guard
-        interruptible = InterruptibleCoroutine(unwrapped) if guard is None else GuardedCoroutine(unwrapped, guard)
+        shield = self._shield
+        interruptible = InterruptibleCoroutine(unwrapped) if shield is None else ShieldedCoroutine(unwrapped, shield)
 
         # The type stubs require a real coroutine; asyncio only requires its methods.
         body: Any = interruptible

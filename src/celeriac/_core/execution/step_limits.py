@@ -11,7 +11,7 @@ timer thread repeats its attempt until the limit is disarmed.
 
 A *shielded section* is code that must not be interrupted, such as a request to a store. Each thread has a *guard*,
 which knows whether the thread is in one, and keeps an interrupt until the section ends
-(`celeriac._core.model.runs.shield`). Only a `ThreadGuard` can also be sent an interrupt by another thread.
+(`celeriac._core.model.runs.shield`). Only a `ThreadShield` can also be sent an interrupt by another thread.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ from typing import TYPE_CHECKING, Any
 
 from celeriac._core.execution.coroutine_interrupts import (
     INTERRUPT_ERRORS,
-    GuardedCoroutine,
+    ShieldedCoroutine,
     is_between_steps,
     unwrap_interrupt,
 )
 from celeriac._core.execution.coroutines import CoroutineRunner
 from celeriac._core.execution.green_threads import call_in_hub
-from celeriac._core.execution.thread_interrupts import ThreadGuard
+from celeriac._core.execution.thread_interrupts import ThreadShield
 from celeriac._core.execution.timer_thread import timer_thread
 from celeriac._core.model.errors import SoftTimeLimitExceeded
 from celeriac._core.model.runs.context import Run, environment_of, time_limits_of
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._core.system.processes import has_green_threads
 
@@ -160,7 +160,7 @@ class _Limit:
         self.at = at
         self._run = run
         self._error = SoftTimeLimitExceeded()
-        self._guard = shield.mine
+        self._shield = shields.mine
         self._task = _current_task()
         """The asyncio task that runs the block, or None if the block is not in a coroutine."""
         self._earlier_cancellations = _cancellations_of(self._task)
@@ -195,11 +195,13 @@ class _Limit:
         if self._task is not None:
             # In any other asyncio task, an asynchronous exception could arrive in the code of the loop.
             coroutine: object = self._task.get_coro()
-            if not isinstance(coroutine, GuardedCoroutine):
+            if not isinstance(coroutine, ShieldedCoroutine):
                 return
-        elif not isinstance(self._guard, ThreadGuard) and not self._guard.inside:  # a thread that the body has started
-            self._guard = ThreadGuard()
-            shield.mine = self._guard
+        elif (
+            not isinstance(self._shield, ThreadShield) and not self._shield.inside
+        ):  # a thread that the body has started
+            self._shield = ThreadShield()
+            shields.mine = self._shield
         timer_thread.call_at(self.at, self._send_to_thread)
 
     def close(self) -> None:
@@ -215,11 +217,11 @@ class _Limit:
             getattr(self._task, "uncancel", int)()  # Python counts cancellations from 3.11 on
             self._interrupt_abandoned_calls()
 
-        guard = self._guard
-        if guard is shield.mine:
-            guard.enter()
-            guard.withdraw(self._error)
-            guard.leave()
+        shield = self._shield
+        if shield is shields.mine:
+            shield.enter()
+            shield.withdraw(self._error)
+            shield.leave()
 
     def replacement_of(self, error: BaseException) -> BaseException | None:
         """Return the exception that the block raises in place of `error`, or None to raise that."""
@@ -237,7 +239,7 @@ class _Limit:
 
     def raise_in_caller(self, frame: FrameType | None) -> None:
         """Raise the error if the caller is the code in the block. A signal handler passes the frame that it interrupts."""
-        if not self._may_interrupt() or shield.mine is not self._guard:
+        if not self._may_interrupt() or shields.mine is not self._shield:
             return
         if self._task is not None:
             is_in_own_coroutine = _current_task() is self._task and not is_between_steps(frame)
@@ -259,16 +261,16 @@ class _Limit:
 
     def _defer_if_shielded(self) -> bool:
         """Return whether the block is in a shielded section. If possible, have the error raised at the end of that."""
-        guard = self._guard
-        if not guard.inside:
+        shield = self._shield
+        if not shield.inside:
             return False
-        # A `ThreadGuard` also shields the code of the event loop. That section ends when the coroutine of the task's
+        # A `ThreadShield` also shields the code of the event loop. That section ends when the coroutine of the task's
         # body resumes, and the block may be in another coroutine. So the error is not left with the guard then, and
         # the limit stays armed for the timers.
-        is_own_section = self._task is None or not isinstance(guard, ThreadGuard)
-        if is_own_section and guard.pending_interrupt is None:
+        is_own_section = self._task is None or not isinstance(shield, ThreadShield)
+        if is_own_section and shield.pending_interrupt is None:
             self._disarm()
-            guard.pending_interrupt = self._error
+            shield.pending_interrupt = self._error
         return True
 
     def _throw_into(self, greenlet: Any) -> None:
@@ -280,7 +282,7 @@ class _Limit:
     def _cancel_task(self) -> None:
         """Cancel what the block's coroutine awaits. Called by the loop."""
         assert self._task is not None
-        if self._guard.withdraw(self._error) or self._may_interrupt():
+        if self._shield.withdraw(self._error) or self._may_interrupt():
             self._disarm()
             self._has_cancelled = True
             self._must_uncancel = True
@@ -295,12 +297,12 @@ class _Limit:
 
     def _send_to_thread(self) -> None:
         """Send the error to the block's thread. Called by the timer thread."""
-        guard = self._guard
-        if not isinstance(guard, ThreadGuard) or not self._may_interrupt():
+        shield = self._shield
+        if not isinstance(shield, ThreadShield) or not self._may_interrupt():
             return
-        if guard.send_interrupt(self._error, self._accept):
+        if shield.send_interrupt(self._error, self._accept):
             runner = self._run.run_coroutine
-            is_plain_block_of_slot = self._task is None and guard is self._run.guard
+            is_plain_block_of_slot = self._task is None and shield is self._run.shield
             if is_plain_block_of_slot and isinstance(runner, CoroutineRunner):
                 runner.wake_coroutine()
 
@@ -308,7 +310,7 @@ class _Limit:
         """Return whether the timer thread may send the error now. True disarms the limit, so it must then send it."""
         if not self._may_interrupt():
             return False
-        if self._task is not None and self._guard.inside:
+        if self._task is not None and self._shield.inside:
             return False
         self._disarm()
         return True

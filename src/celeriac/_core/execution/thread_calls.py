@@ -18,9 +18,9 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any
 
 from celeriac._core.execution.coroutine_interrupts import as_cancelled
-from celeriac._core.execution.thread_interrupts import ThreadGuard
+from celeriac._core.execution.thread_interrupts import ThreadShield
 from celeriac._core.model.runs.context import Run, get_worker_run
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac._core.runtime.asyncio_internals import patch_run_in_executor, patch_run_in_executor_of_all_loops
 from celeriac._core.runtime.django_threads import close_broken_connections, uses_django
 
@@ -31,7 +31,7 @@ _UNWIND_S = 0.5
 class ThreadCall(asyncio.Future[Any]):
     """The future of one call, which is in `Run.thread_calls` while the call runs."""
 
-    _guard: ThreadGuard
+    _shield: ThreadShield
     submitted: asyncio.Future[Any]
     """The executor's own future."""
 
@@ -74,8 +74,8 @@ class ThreadCall(asyncio.Future[Any]):
     def perform(self, function: Callable[..., Any], *args: Any) -> Any:
         """Make the call, on the executor's thread."""
         # For the time of the call, this thread gets a guard through which another thread can raise an exception in it.
-        own = shield.mine
-        self._guard = shield.mine = ThreadGuard()
+        own = shields.mine
+        self._shield = shields.mine = ThreadShield()
 
         try:
             try:
@@ -85,10 +85,10 @@ class ThreadCall(asyncio.Future[Any]):
                 return None if self.is_abandoned else function(*args)
             finally:
                 self._is_open = False
-                self._guard.close()
+                self._shield.close()
         finally:  # reached also if the interrupt arrives in the block above
             self._is_open = False
-            shield.mine = own
+            shields.mine = own
             self._calls.discard(self)
             self.ended.set()
 
@@ -101,7 +101,7 @@ class ThreadCall(asyncio.Future[Any]):
 
     def interrupt(self, error: BaseException) -> None:
         """Raise `error` in the call, unless it has ended."""
-        self._guard.send_interrupt(error, lambda: self._is_open)
+        self._shield.send_interrupt(error, lambda: self._is_open)
 
 
 def track_thread_calls(loop: asyncio.AbstractEventLoop) -> None:

@@ -7,14 +7,14 @@ from collections.abc import Callable
 
 from celeriac._core.execution.coroutine_interrupts import INTERRUPT_ERRORS
 from celeriac._core.model.errors import SoftTimeLimitExceeded
-from celeriac._core.model.runs.shield import Guard
+from celeriac._core.model.runs.shield import Shield
 from celeriac._core.system.interpreter import raise_in_thread
 
 _DELIVERY_STEPS = 100
 """An exception arrives at the latest when a loop repeats."""
 
 
-class ThreadGuard(Guard):
+class ThreadShield(Shield):
     """The interrupt guard of the thread that creates it.
 
     An exception arrives between two bytecode instructions, never during a C call. It never arrives outside the intended

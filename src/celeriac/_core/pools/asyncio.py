@@ -34,7 +34,7 @@ from celeriac._core.execution.thread_calls import renew_asgiref_executor, track_
 from celeriac._core.model.message import Record
 from celeriac._core.model.runs.context import Run
 from celeriac._core.model.runs.run import JobResult
-from celeriac._core.model.runs.shield import Guard, shield
+from celeriac._core.model.runs.shield import Shield, shields
 from celeriac._core.pools.channel import NodeChannel
 from celeriac._core.pools.executor import WAKE_INTERVAL_S, JobRunner, ThreadExecutor
 from celeriac._core.pools.hosts import SOFT_SIGNAL, ChildLimits, Sockets, error_of, pack_done, remove_jobs
@@ -63,7 +63,7 @@ class AsyncJobRunner(JobRunner, Protocol):
 class RunnerFactory(NamedTuple):
     """The callables that create job runners and decide where a job runs."""
 
-    make_runner: Callable[[Guard | None, Callable[[], AbstractContextManager[None]]], AsyncJobRunner]
+    make_runner: Callable[[Shield | None, Callable[[], AbstractContextManager[None]]], AsyncJobRunner]
     is_coroutine: Callable[[JobFrame], bool]
     """Returns True if the job runs on the loop, False if on a thread."""
 
@@ -299,10 +299,10 @@ class AsyncioHost:
             if loop_slot.runner.accept_interrupt(pending.error):
                 pending.is_done = True
                 # In a critical section, the thread's guard keeps the error and raises it when the section ends.
-                guard = shield.mine
-                if not guard.inside:
+                shield = shields.mine
+                if not shield.inside:
                     raise pending.error
-                guard.pending_interrupt = pending.error
+                shield.pending_interrupt = pending.error
 
     # Jobs, on the loop's thread.
 

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from types import TracebackType
 
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 
 
 class BlockedJobs:
@@ -63,25 +63,25 @@ class BlockedScope:
         self._seq = seq
 
     def __enter__(self) -> None:
-        guard = shield.mine
-        guard.enter()
+        shield = shields.mine
+        shield.enter()
         try:
             self._waits.begin(self._seq)
         except BaseException:
-            guard.leave()
+            shield.leave()
             raise
 
         try:
-            guard.leave()
+            shield.leave()
         except BaseException:
             # A deferred interrupt was raised before the wait began.
             self._waits.end(self._seq)
             raise
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
-        guard = shield.mine
-        guard.enter()
+        shield = shields.mine
+        shield.enter()
         try:
             self._waits.end(self._seq)
         finally:
-            guard.leave()
+            shield.leave()

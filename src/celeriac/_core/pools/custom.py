@@ -14,7 +14,7 @@ from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from celeriac._core.model.runs.run import JobResult
-from celeriac._core.model.runs.shield import Guard
+from celeriac._core.model.runs.shield import Shield
 from celeriac._core.pools.executor import JobRunner, MakeRunner, perform_elsewhere
 from celeriac._core.pools.hosts import Performer
 from celeriac._core.runtime import signals
@@ -174,7 +174,7 @@ def _ignore(*_args: object) -> None:
 class PoolRunner:
     """A job runner that passes the jobs of one slot through a custom pool.
 
-    It wraps the slot's ordinary `JobRunner`, which `make_runner` creates from `guard` and `waiting`. Only `perform`
+    It wraps the slot's ordinary `JobRunner`, which `make_runner` creates from `shield` and `waiting`. Only `perform`
     differs. The other methods, most of which serve to interrupt a job, are passed on.
     """
 
@@ -182,11 +182,11 @@ class PoolRunner:
         self,
         pool: BasePool,
         make_runner: MakeRunner,
-        guard: Guard,
+        shield: Shield,
         waiting: Callable[[], AbstractContextManager[None]],
     ) -> None:
         self._pool = pool
-        self._runner: JobRunner = make_runner(guard, waiting)
+        self._runner: JobRunner = make_runner(shield, waiting)
 
     def perform(self, job: JobFrame) -> JobResult:
         """Run one job."""

@@ -26,9 +26,9 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from celeriac._core.execution.coroutine_interrupts import INTERRUPT_ERRORS
-from celeriac._core.execution.thread_interrupts import ThreadGuard
+from celeriac._core.execution.thread_interrupts import ThreadShield
 from celeriac._core.model.runs.run import JobResult
-from celeriac._core.model.runs.shield import Guard, shield
+from celeriac._core.model.runs.shield import Shield, shields
 from celeriac._core.model.runs.task_exit import reported_error
 from celeriac._core.pools.channel import NodeChannel
 from celeriac._core.pools.hosts import Performer, error_of, pack_done
@@ -77,7 +77,7 @@ class JobRunner(Protocol):
         ...
 
 
-MakeRunner = Callable[[Guard, Callable[[], AbstractContextManager[None]]], JobRunner]
+MakeRunner = Callable[[Shield, Callable[[], AbstractContextManager[None]]], JobRunner]
 """Creates a runner, and is called on the runner's thread.
 
 Its arguments are the thread's guard, and a function that returns the context manager which a job enters while it waits
@@ -88,9 +88,9 @@ for the results of other tasks (`Run.waiting`).
 class _Slot:
     """One thread."""
 
-    __slots__ = ("guard", "interrupted_at", "record", "runner", "seq", "thread", "wake")
+    __slots__ = ("interrupted_at", "record", "runner", "seq", "shield", "thread", "wake")
 
-    guard: ThreadGuard
+    shield: ThreadShield
     runner: JobRunner
     thread: threading.Thread
 
@@ -126,7 +126,7 @@ class ThreadExecutor:
     """
 
     def __init__(self, channel: NodeChannel, registry: SlotRegistry, make_runner: MakeRunner, threads_max: int) -> None:
-        self.make_guard: Callable[[], ThreadGuard] = ThreadGuard
+        self.make_shield: Callable[[], ThreadShield] = ThreadShield
         """Creates the guard of a slot, on the slot's thread."""
         self.isolate: Callable[[Performer, JobFrame], JobResult] = _in_new_context
         """Performs a job so that it does not see the local state of an earlier one. Called on a slot's thread."""
@@ -243,7 +243,7 @@ class ThreadExecutor:
             pending.not_before = now + delay_s
             return False
 
-        if not slot.guard.send_interrupt(error, lambda: slot.seq == seq and slot.runner.accept_interrupt(error)):
+        if not slot.shield.send_interrupt(error, lambda: slot.seq == seq and slot.runner.accept_interrupt(error)):
             return False
         slot.interrupted_at = now
         slot.runner.wake_coroutine()
@@ -278,8 +278,8 @@ class ThreadExecutor:
     def _work(self, slot: _Slot) -> None:
         registry = self._registry
         try:
-            slot.guard = shield.mine = self.make_guard()
-            slot.runner = self._make_runner(slot.guard, lambda: registry.waits.of(slot.seq))
+            slot.shield = shields.mine = self.make_shield()
+            slot.runner = self._make_runner(slot.shield, lambda: registry.waits.of(slot.seq))
             job = self._next(slot, 0, is_woken=True)
             while job is not None:
                 self._run(slot, job)
@@ -336,7 +336,7 @@ class ThreadExecutor:
         except INTERRUPT_ERRORS as error:
             # A second, late interrupt escaped all handlers, so the job has no outcome. With `final_state`, the runner
             # skips the body, and only calls the hooks and records the failure.
-            slot.guard.close()
+            slot.shield.close()
             name = type(reported_error(error)).__name__
             result = slot.runner.perform(replace(job, final_state=("FAILURE", name, error.args, (), False, None)))
 
@@ -354,23 +354,23 @@ def _in_new_context(perform: Performer, job: JobFrame) -> JobResult:
 
 def perform_elsewhere(start: Callable[[Callable[..., None]], None], perform: Callable[[], JobResult]) -> JobResult:
     """Call `perform` on the thread or greenlet that `start` chooses, and wait for its result."""
-    guard = shield.mine
+    shield = shields.mine
     ended = threading.Lock()
     ended.acquire()
     results: list[JobResult | BaseException] = []
 
     def target(*_args: object) -> None:
         # Interrupts are sent to the slot's guard. This thread or greenlet takes it over, so that they reach the task.
-        previous_guard = shield.mine
-        shield.mine = guard
-        if isinstance(guard, ThreadGuard):
-            guard.adopt()
+        previous_shield = shields.mine
+        shields.mine = shield
+        if isinstance(shield, ThreadShield):
+            shield.adopt()
         try:
             results.append(perform())
         except BaseException as error:  # noqa: BLE001 - raised again in the slot
             results.append(error)
         finally:
-            shield.mine = previous_guard
+            shields.mine = previous_shield
             ended.release()
 
     start(target)

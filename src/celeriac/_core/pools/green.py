@@ -8,7 +8,7 @@ the other greenlets. A task that never waits blocks the hub, and with it all oth
 greenlet*, which reads the node's requests, such as that to interrupt a job.
 
 Each job has a *guard*, through which an interrupt is raised in it. While the job is `inside` a critical section, the
-guard keeps the exception until the section ends. ``shield.mine`` is the guard of the current thread or greenlet.
+guard keeps the exception until the section ends. ``shields.mine`` is the guard of the current thread or greenlet.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from typing import Any, Literal
 
 from greenlet import getcurrent, gettrace, settrace  # type: ignore[import-untyped,unused-ignore]
 
-from celeriac._core.execution.thread_interrupts import ThreadGuard
+from celeriac._core.execution.thread_interrupts import ThreadShield
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.runs.run import JobResult
-from celeriac._core.model.runs.shield import Guard, Shield, shield
+from celeriac._core.model.runs.shield import Shield, Shields, shields
 from celeriac._core.pools.channel import NodeChannel
 from celeriac._core.pools.executor import MakeRunner, perform_elsewhere
 from celeriac._core.pools.hosts import SOFT_SIGNAL, ChildLimits, Performer, Sockets, error_of
@@ -47,7 +47,7 @@ CallSoon = Callable[[Callable[[], None]], object]
 """Schedules a function to run in the hub."""
 
 
-class GreenGuard(ThreadGuard):
+class GreenShield(ThreadShield):
     """The interrupt guard of a greenlet. The exception is raised where the greenlet waits."""
 
     __slots__ = ("_call_soon", "greenlet")
@@ -94,23 +94,23 @@ class GreenGuard(ThreadGuard):
         self.pending_interrupt = None
 
 
-class _GreenShield(Shield):
-    """A `Shield` with one guard per greenlet.
+class _GreenShields(Shields):
+    """A `Shields` with one guard per greenlet.
 
-    `Shield` is a `threading.local`. If it was defined before the standard library was patched, it is local to real
+    `Shields` is a `threading.local`. If it was defined before the standard library was patched, it is local to real
     threads, and all greenlets would share one guard. `GreenHost` then gives the existing `shield` this class.
     """
 
     @property
-    def mine(self) -> Guard:
+    def mine(self) -> Shield:
         """The guard of the current greenlet."""
         attributes = getcurrent().__dict__
-        guard: Guard = attributes.get("celeriac_guard") or attributes.setdefault("celeriac_guard", Guard())
-        return guard
+        shield: Shield = attributes.get("celeriac_guard") or attributes.setdefault("celeriac_guard", Shield())
+        return shield
 
     @mine.setter
-    def mine(self, guard: Guard) -> None:
-        getcurrent().__dict__["celeriac_guard"] = guard
+    def mine(self, shield: Shield) -> None:
+        getcurrent().__dict__["celeriac_guard"] = shield
 
 
 class _GreenChannel(NodeChannel):
@@ -183,11 +183,11 @@ class GreenHost(ThreadsHost):
     def __init__(
         self, sockets: Sockets, slot_range: SlotRange, make_runner: MakeRunner, limits: ChildLimits, pool: str
     ) -> None:
-        if threading.local not in Shield.__mro__:
-            shield.__class__ = _GreenShield
+        if threading.local not in Shields.__mro__:
+            shields.__class__ = _GreenShields
         self._green_channel = _GreenChannel(sockets)
         super().__init__(sockets, slot_range, make_runner, limits)
-        self._executor.make_guard = partial(GreenGuard, _call_soon_of(pool))
+        self._executor.make_shield = partial(GreenShield, _call_soon_of(pool))
         self._executor.isolate = partial(_in_new_greenlet, importlib.import_module(pool).spawn, _LoopSwitcher(pool))
         self._raised: set[InterruptFrame] = set()
         """Interrupts that the signal handler has delivered and the control greenlet has not read yet."""
@@ -213,20 +213,20 @@ class GreenHost(ThreadsHost):
         if _is_switching(frame):  # the exception would leave the greenlet without its loop
             return
 
-        guard = shield.mine
+        shield = shields.mine
         for order in self._green_channel.peek_control():
             if not isinstance(order, InterruptFrame) or order in self._raised:
                 continue
 
             slot = self._registry.running.get(order.seq)
             error = error_of(order)
-            if slot is None or slot.guard is not guard:  # it is not the job that blocks the hub
+            if slot is None or slot.shield is not shield:  # it is not the job that blocks the hub
                 continue
             if slot.runner.accept_interrupt(error):
                 self._raised.add(order)
-                if not guard.inside:
+                if not shield.inside:
                     raise error
-                guard.pending_interrupt = error
+                shield.pending_interrupt = error
 
 
 def _in_new_greenlet(

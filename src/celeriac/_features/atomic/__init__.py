@@ -34,7 +34,7 @@ Read `transaction.py` first.
 
 - `transaction.py` runs the body in its transaction, and decides after an error whether the task fails, succeeds or is
   delivered again. It also handles plain calls, eager runs and the sandbox.
-- `guard.py` is the worker's part. It encodes and decodes the completion record, and looks for one before a final state
+- `interceptor.py` is the worker's part. It encodes and decodes the completion record, and looks for one before a final state
   is recorded.
 
 Outside this folder

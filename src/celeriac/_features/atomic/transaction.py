@@ -34,7 +34,7 @@ from celeriac._core.model.message import Record
 from celeriac._core.model.ports import Broker, TaskTransaction, Transactions
 from celeriac._core.model.runs.atomic import AtomicCall, AtomicControl
 from celeriac._core.model.runs.context import Run, get_current_run
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac._core.runtime.alchemy import has_unflushed_changes
 from celeriac._core.wire.arguments import restore_result
 from celeriac._core.wire.exceptions import format_exception, shown_error
@@ -226,10 +226,10 @@ def _watch_sessions() -> None:
 def _end_interrupts(run: Run) -> None:
     """Keep time limits from raising from here on, because the error could arrive after the commit."""
     # A time limit interrupts only while `in_body` is true. The shield defers interruptions while the flag is changed.
-    guard = shield.mine
-    guard.enter()
+    shield = shields.mine
+    shield.enter()
     run.in_body = False
-    guard.leave()
+    shield.leave()
 
 
 def _committed_despite(app: AppLike, run: Run, control: AtomicControl, error: BaseException) -> Record | None:

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from celeriac._features.durable import rules
 from celeriac._features.durable.branches import Branches
-from celeriac._features.durable.rules import GUARD_PREFIX, CallSite, OpenStep, RecordedStep
+from celeriac._features.durable.rules import VERSION_CHECK_PREFIX, CallSite, OpenStep, RecordedStep
 from celeriac._features.durable.withdrawals import Withdrawals
 from celeriac._features.durable.writer import JournalWriter
 
@@ -76,7 +76,7 @@ class Replay:
         """For each name, the key of the body's last recorded use of it, such as ``charge#3``."""
         self._void_steps = {key: step for key, step in open_steps.items() if _is_void(step)}
         """The steps that have failed without progress. Changed code may pass over them, and `end` then drops them."""
-        self._last_guards = _last_guards(records)
+        self._last_version_checks = _last_version_checks(records)
         """The recorded answers of `durable.changed` after which no call has ended."""
         self.is_concurrent = any(step.place != "body" for step in calls.values())
         """Whether the earlier runs had branches, which may reach their entries later in this run."""
@@ -158,14 +158,14 @@ class Replay:
 
         # An earlier run got an answer from `durable.changed`, but no call ended after that. This code does new work
         # without having asked, so it takes the old path, and the answer becomes False.
-        for key, guard in self._last_guards.items():
+        for key, guard in self._last_version_checks.items():
             if not self._branches.has_used(key):
                 writer.record(key, replace(guard, payload=writer.encode(key, False)))
 
         self._last_keys = {}
         self.last_branch_key = None
         self._void_steps = {}
-        self._last_guards = {}
+        self._last_version_checks = {}
         self._cleanups = {}
 
 
@@ -181,12 +181,12 @@ def _is_void(step: OpenStep) -> bool:
     return step.is_reopened and step.raised is None and step.cursor is None and step.sent is None
 
 
-def _last_guards(records: dict[str, RecordedStep]) -> dict[str, RecordedStep]:
+def _last_version_checks(records: dict[str, RecordedStep]) -> dict[str, RecordedStep]:
     """Return the answers of `durable.changed` after which no call has ended."""
     guards = {}
     for key, step in reversed(records.items()):
         if step.kind != "done":
             break
-        if key.startswith(GUARD_PREFIX):
+        if key.startswith(VERSION_CHECK_PREFIX):
             guards[key] = step
     return guards

@@ -69,11 +69,11 @@ Read `rules.py` first, and then `gate.py`.
 
 - `rules.py` decides which owner can stand for a call, and when a burst is due.
 - `gate.py` applies those rules to one delivery, and keeps the history and the owner's record in the state store.
-- `guard.py` is the worker's part. It turns the decision of the gate into a run, a delay or a shared outcome.
+- `interceptor.py` is the worker's part. It turns the decision of the gate into a run, a delay or a shared outcome.
 - `unique.py` computes the key of a call, has the shortcut for unique tasks, and frees the keys of deleted calls.
 - `stamps.py` is the sender's part in putting calls in order, whatever the clocks say, and in delaying debounced ones.
 - `bursts.py` enters a debounced call in the stored history, for its sender or for the gate.
-- `replacements.py` keeps the record of a watched replacement, and `replacement_guard.py` is the worker's part in that.
+- `replacements.py` keeps the record of a watched replacement, and `replacement_interceptor.py` is the worker's part in that.
 - `search.py` looks in the broker for the messages of a replacement or a retry that has been silent.
 - `superseded.py` finds the call that has superseded another, for operators.
 

@@ -6,7 +6,7 @@ it may be ignored, and a deletion stores it while other tasks still run. Such a 
 has a record in the state store, and each of its messages names the call in a header (`CancelScope.watched`).
 
 Every replacement leads to one last task, which has the id of the call, and a chord waits for all of its members even if
-one fails. So the worker that ends that task, or finds that it will never run, ends the record (`replacement_guard.py`).
+one fails. So the worker that ends that task, or finds that it will never run, ends the record (`replacement_interceptor.py`).
 
 If a message is deleted, purged or lost, no worker gets that far. Running tasks therefore keep a second key alive,
 `ACTIVE_KEY`. A *reader* is whoever asks whether the replacement has ended. One that finds this key absent searches the

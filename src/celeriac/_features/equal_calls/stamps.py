@@ -38,7 +38,7 @@ from celeriac._core.model.marks.equal_calls import Moment, SendStamp
 from celeriac._core.model.marks.ticks import TICK_HEADER
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.runs.context import finished_run_id
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac._core.runtime.throttle import LogThrottle
 from celeriac._features.equal_calls.bursts import join_burst
 from celeriac._features.equal_calls.rules import (
@@ -183,7 +183,7 @@ class CallOrder:
     @contextmanager
     def _using_store(self) -> Iterator[None]:
         """Enclose requests to the state store. An error of the store ends the block, and is only logged."""
-        shield.mine.enter()  # a time limit must not interrupt the store's connection
+        shields.mine.enter()  # a time limit must not interrupt the store's connection
         try:
             yield
         except (OperationalError, BackendError) as error:
@@ -191,4 +191,4 @@ class CallOrder:
                 text = "Task %s cannot reach the state store, which its option %s needs: %s"
                 log.warning(text, self._task.name, self._option, error, extra={"action": "call_not_ordered"})
         finally:
-            shield.mine.leave()
+            shields.mine.leave()

@@ -52,7 +52,7 @@ from celeriac._core.model.ids import random_id
 from celeriac._core.model.marks.equal_calls import Moment
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import AtomicKvStore, BrokerAdmin
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac._core.model.states import PENDING, READY_STATES, RETRY
 from celeriac._core.model.stores.best_effort import best_effort_writes
 from celeriac._core.runtime.backoff import Backoff
@@ -158,7 +158,7 @@ def send_once(
     deadline = time.monotonic() + _WAIT_MAX_S
     while time.monotonic() < deadline:
         # If the sender is a task, its time limit must not interrupt the store's connection, or leave the claim behind.
-        shield.mine.enter()
+        shields.mine.enter()
         try:
             store = app._celeriac.state_store.open(
                 # The text is for error messages. The task's name lies between the first and the last colon of the key.
@@ -177,7 +177,7 @@ def send_once(
                 # That call no longer counts. Its key is deleted, so that the next turn can claim it.
                 store.compare_and_set(key, value, None, None)
         finally:
-            shield.mine.leave()
+            shields.mine.leave()
 
         time.sleep(backoff.next_delay())
     raise BackendUnavailable(f"other senders of the same call ({key}) have not finished in {_WAIT_MAX_S:.0f} s")
@@ -299,7 +299,7 @@ def move_calls(app: AppLike, task_ids: Sequence[str], queue: str) -> None:
 
 def update_state(app: AppLike, change: Callable[[AtomicKvStore], object], consequence: str = _NOT_FREED) -> None:
     """Change the state store, if there is one. A failure is only logged, because the app may have no unique task."""
-    shield.mine.enter()
+    shields.mine.enter()
     try:
         store = app._celeriac.state_store.open("unique tasks")
         with best_effort_writes():
@@ -310,4 +310,4 @@ def update_state(app: AppLike, change: Callable[[AtomicKvStore], object], conseq
     except ImproperlyConfigured:
         pass  # without a state store no call was unique
     finally:
-        shield.mine.leave()
+        shields.mine.leave()

@@ -42,7 +42,7 @@ Read `rules.py` first, and then `run.py`. The modules are imported at their firs
 - `pages.py` appends, reads, renews and deletes the pages of a stream.
 - `reader.py` follows a stream until its task has ended, and waits during an outage.
 - `run.py` holds the writers of one run, and works out which attempt a value belongs to.
-- `guard.py` is the worker's part. It has a repeated run withdraw the values of the earlier attempt.
+- `interceptor.py` is the worker's part. It has a repeated run withdraw the values of the earlier attempt.
 - `writers.py` has the buffers and the threads that write them.
 - `states.py` implements `Task.update_state`, and decides whether a state is written at once, buffered or skipped.
 - `members.py` derives the progress of a task that waits for a group or a chord.

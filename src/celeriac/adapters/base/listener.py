@@ -5,7 +5,7 @@ thread, so nothing is read while no thread waits. `ResultMailbox` serves single 
 for a long-lived wait for many records.
 
 A task may wait for a result, and its time limit can raise an exception at any instruction. The bookkeeping therefore
-runs inside the *shield* (`celeriac._core.model.runs.shield`), which defers that exception. `shield.mine` is the guard
+runs inside the *shield* (`celeriac._core.model.runs.shield`), which defers that exception. `shields.mine` is the guard
 of the calling thread: `enter` and `leave` enclose a protected section, and `opened` lifts the protection for one call.
 """
 
@@ -21,7 +21,7 @@ from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 from celeriac._core.model.message import Record
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac._core.model.states import READY_STATES, SUCCESS
 from celeriac._core.system.fork import after_fork_each
 from celeriac._core.system.sockets import Wakeup, wait_readable
@@ -167,8 +167,8 @@ class ResultMailbox(Generic[E]):
         wanted = list(dict.fromkeys(ids))
 
         # Task time limits may interrupt the waiting, but not the bookkeeping around it.
-        guard = shield.mine
-        guard.enter()
+        shield = shields.mine
+        shield.enter()
         try:
             with self.lock:
                 for task_id in wanted:
@@ -181,14 +181,14 @@ class ResultMailbox(Generic[E]):
                 with self.lock:
                     self._end_wait(wanted)
         finally:
-            guard.leave()
+            shield.leave()
 
     def catch_up(self, wait_s: float) -> bool:
         """Wait until all records that the server has now are received. Return False on timeout. Raises like `until`."""
         deadline = time.monotonic() + wait_s
         is_complete = False
-        guard = shield.mine
-        guard.enter()
+        shield = shields.mine
+        shield.enter()
         try:
             with self.lock:
                 number = self._listener.subscribe((), True)
@@ -201,7 +201,7 @@ class ResultMailbox(Generic[E]):
             self.until(check, deadline)
             return is_complete
         finally:
-            guard.leave()
+            shield.leave()
 
     def _ready_records(self, ids: Sequence[str], number: int, final: bool) -> list[Record] | None:
         """Return the result of a `wait`, or None to go on waiting. `number` is that of its `subscribe` request."""
@@ -266,11 +266,11 @@ class ResultMailbox(Generic[E]):
             StoreUnavailable: The mailbox is closed, or the server has been unavailable for a long time.
             StoreMisconfigured: The credentials or settings are wrong.
         """
-        guard = shield.mine
+        shield = shields.mine
         while True:
-            if guard.pending_interrupt is not None:
+            if shield.pending_interrupt is not None:
                 # A time limit has expired inside the shield. Opening the shield for a call that does nothing raises it.
-                guard.opened(bool)
+                shield.opened(bool)
 
             with self.lock:
                 while self._orphans:
@@ -327,7 +327,7 @@ class ResultMailbox(Generic[E]):
                         made.close()
             return
 
-        ready = shield.mine.opened(partial(wait_readable, fds, max(0.0, wait_s)))
+        ready = shields.mine.opened(partial(wait_readable, fds, max(0.0, wait_s)))
         with self.lock:
             if wake_end in ready:
                 pipe.drain()
@@ -454,7 +454,7 @@ class _shielded:  # noqa: N801 - reads as a function
     """A context manager that defers task time limits until the block ends."""
 
     def __enter__(self) -> None:
-        shield.mine.enter()
+        shields.mine.enter()
 
     def __exit__(self, *_: object) -> None:
-        shield.mine.leave()
+        shields.mine.leave()

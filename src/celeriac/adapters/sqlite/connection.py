@@ -18,7 +18,7 @@ from math import inf
 from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
-from celeriac._core.model.runs.shield import shield, shielded
+from celeriac._core.model.runs.shield import shielded, shields
 from celeriac._core.model.stores.urls import mask_url, parse_url
 from celeriac._core.model.times.clock import Clock
 from celeriac._core.runtime.backoff import Backoff
@@ -377,7 +377,7 @@ class SqliteConnection:
             self._conn = None
         self._recheck_at = 0.0
         self._writer_lock.close()
-        shield.mine.inside = 0
+        shields.mine.inside = 0
         self._lock = new_database_lock()
 
 

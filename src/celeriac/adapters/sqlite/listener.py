@@ -27,7 +27,7 @@ from pathlib import Path
 import msgspec
 
 from celeriac._core.model.message import Record
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac._core.model.states import READY_STATES, SUCCESS
 from celeriac._core.runtime.backoff import Backoff, PollPacer
 from celeriac._core.system.notifications import DATAGRAMS_ARE_PRIVATE, datagram_receiver, datagram_sender
@@ -204,8 +204,8 @@ class SqliteResultListener:
         deadline = time.monotonic() + wait_s
 
         # A time limit may interrupt the wait itself, but not the bookkeeping of waiters.
-        guard = shield.mine
-        guard.enter()
+        shield = shields.mine
+        shield.enter()
         is_wanted = False
         try:
             self.bind(address)
@@ -230,7 +230,7 @@ class SqliteResultListener:
         finally:
             if is_wanted:
                 self._unsubscribe(ids)
-            guard.leave()
+            shield.leave()
 
     def _unsubscribe(self, ids: Sequence[str]) -> None:
         with self.lock:
@@ -262,12 +262,12 @@ class SqliteResultListener:
         shield.
         """
         deadline = time.monotonic() + wait_s
-        guard = shield.mine
+        shield = shields.mine
         while True:
-            if guard.pending_interrupt is not None:
+            if shield.pending_interrupt is not None:
                 # Leave the shield for a moment, so that the pending interrupt is raised. `bool` is a call without
                 # effect.
-                guard.opened(bool)
+                shield.opened(bool)
 
             with self.lock:
                 found = available()
@@ -294,7 +294,7 @@ class SqliteResultListener:
             return
         try:
             receiver.settimeout(max(wait_s, 0.001))
-            data = shield.mine.opened(lambda: receiver.recv(_DATAGRAM_BYTES_MAX * 2))
+            data = shields.mine.opened(lambda: receiver.recv(_DATAGRAM_BYTES_MAX * 2))
         except OSError:
             return  # timed out or closed meanwhile; the caller polls the database
         with suppress(msgspec.MsgspecError, UnicodeDecodeError):
@@ -397,12 +397,12 @@ class SqliteWatch:
 
     def wait(self, wait_s: float) -> list[Record]:
         """Return new records, each change once, or an empty list after about `wait_s` or after `wake`."""
-        guard = shield.mine
-        guard.enter()
+        shield = shields.mine
+        shield.enter()
         try:
             return self._wait(time.monotonic() + wait_s)
         finally:
-            guard.leave()
+            shield.leave()
 
     def _wait(self, deadline: float) -> list[Record]:
         result_listener = self._result_listener

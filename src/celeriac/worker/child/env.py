@@ -32,7 +32,7 @@ from celeriac._core.model.ports import Clock
 from celeriac._core.model.runs.context import Run, RunEnvironment
 from celeriac._core.model.runs.inspection import LogTail
 from celeriac._core.model.runs.run import ChordCounter, ResultPolicy, Runnable
-from celeriac._core.model.runs.shield import Guard, shield
+from celeriac._core.model.runs.shield import Shield, shields
 from celeriac._core.model.runs.task_exit import TimeLimitExit
 from celeriac._core.model.times.clock import SystemClock
 from celeriac._core.pools.inspection import Inspector
@@ -129,8 +129,8 @@ class ExecutionSlot:
     Create it on the thread that runs the jobs.
 
     Args:
-        guard: The `Guard` that defers interrupts during this thread's critical sections, if other threads may
-            interrupt it. It is unrelated to the `RunGuard` of a feature.
+        guard: The `Shield` that defers interrupts during this thread's critical sections, if other threads may
+            interrupt it. It is unrelated to the `RunInterceptor` of a feature.
         waiting: Returns the context manager that a run enters while it waits for the result of another task, which
             frees the slot meanwhile.
     """
@@ -138,7 +138,6 @@ class ExecutionSlot:
     __slots__ = (
         "early",
         "env",
-        "guard",
         "is_cancelled",
         "is_store_down",
         "job",
@@ -148,6 +147,7 @@ class ExecutionSlot:
         "revoked_ancestors",
         "run",
         "run_coroutine",
+        "shield",
         "waiting",
         "wants_summary",
     )
@@ -155,13 +155,13 @@ class ExecutionSlot:
     def __init__(
         self,
         env: ProcessEnv,
-        guard: Guard | None = None,
+        shield: Shield | None = None,
         waiting: Callable[[], AbstractContextManager[None]] | None = None,
     ) -> None:
         self.env = env
-        self.guard = guard
+        self.shield = shield
         self.waiting = waiting
-        self.run_coroutine = CoroutineRunner(guard)
+        self.run_coroutine = CoroutineRunner(shield)
 
         self.early: BaseException | None = None
         """An interrupt that arrived before the current job had a run."""
@@ -206,8 +206,8 @@ class ExecutionSlot:
             # The body is running. A critical section raises the error at its end, a coroutine gets it through its
             # runner, and a plain function gets it from this signal handler.
             _record_interrupt(error, run)
-            if shield.mine.inside:
-                shield.mine.pending_interrupt = error
+            if shields.mine.inside:
+                shields.mine.pending_interrupt = error
             elif not self.run_coroutine.break_in(error):
                 raise error
 

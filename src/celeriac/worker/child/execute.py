@@ -7,7 +7,7 @@ requeued or made a dead letter. A job goes through these stages:
 
 1. `_begin` decodes the message, and creates the `Run` and its `OutcomeBuilder`.
 2. `_prepare_run` asks the task's *guards* whether the body may run. A guard is the object through which a feature, such
-   as unique, durable or atomic tasks, takes part in a run (`celeriac.worker.child.guards`). The function then reads the
+   as unique, durable or atomic tasks, takes part in a run (`celeriac.worker.child.interceptors`). The function then reads the
    workflow that follows the task, and reports the start.
 3. `_carry_out` sends the signals, and calls the body and its hooks through `celeriac._core.execution.body`.
 4. The builder encodes the outcome (`celeriac.worker.child.outcome`), and the guards are told of it.
@@ -111,7 +111,7 @@ from celeriac._core.model.runs.context import (
     set_current_run,
 )
 from celeriac._core.model.runs.run import ExceptionInfo, JobResult, Outcome, OutcomeSummary, Runnable
-from celeriac._core.model.runs.shield import Guard
+from celeriac._core.model.runs.shield import Shield
 from celeriac._core.model.runs.task_exit import reported_error
 from celeriac._core.model.stores.blobs import BLOB
 from celeriac._core.model.workflows.chords import UNLOCK_TASK
@@ -124,9 +124,9 @@ from celeriac._core.wire.protocol2 import LazyRequest, decode_head, decode_lazil
 from celeriac._core.wire.records import RecordHead
 from celeriac._core.wire.serialization.models import is_same
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
-from celeriac.worker.child.guards import UNAVAILABLE_DELAY_S, DeliveredCall, GuardSource, RunGuard
+from celeriac.worker.child.interceptors import UNAVAILABLE_DELAY_S, DeliveredCall, InterceptorSource, RunInterceptor
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder, reason_of
-from celeriac.worker.child.ticks import TICK_BYTES, TickGuard
+from celeriac.worker.child.ticks import TICK_BYTES, TickInterceptor
 
 _HANDED_OVER = frozenset({states.IGNORED, states.SUSPENDED})
 """The states in which other messages may continue the task: its replacement, or those that resume a durable task."""
@@ -145,7 +145,7 @@ class _AdmittedRun(Struct, frozen=True):
     """
 
     builder: OutcomeBuilder
-    guards: Sequence[RunGuard]
+    interceptors: Sequence[RunInterceptor]
 
 
 def perform(
@@ -163,7 +163,7 @@ def perform(
     admitted = _begin(tasks, message, slot, history, final_state)
     if isinstance(admitted, JobResult):
         return admitted
-    return _carry_out(tasks, message, slot, admitted.builder, admitted.guards)
+    return _carry_out(tasks, message, slot, admitted.builder, admitted.interceptors)
 
 
 def _carry_out(
@@ -171,7 +171,7 @@ def _carry_out(
     message: Message,
     slot: ExecutionSlot,
     builder: OutcomeBuilder,
-    guards: Sequence[RunGuard] = (),
+    interceptors: Sequence[RunInterceptor] = (),
     is_wrapped: bool = False,
     ended: Outcome | BaseException | None = None,
 ) -> JobResult:
@@ -183,10 +183,10 @@ def _carry_out(
     run = builder.run
     needs_wrapper = RUN_WRAPPERS and not is_wrapped and ended is None
     if needs_wrapper:
-        return RUN_WRAPPERS[0](run, partial(_carry_out, tasks, message, slot, builder, guards, is_wrapped=True))
+        return RUN_WRAPPERS[0](run, partial(_carry_out, tasks, message, slot, builder, interceptors, is_wrapped=True))
 
     request = builder.source.request
-    run.guard = slot.guard  # lets other threads interrupt this one; it is unrelated to `guards`
+    run.shield = slot.shield  # lets other threads interrupt this one
     slot.run = run
     # An interrupt that arrived before the job had a run is raised as soon as the body starts.
     if slot.early is not None:
@@ -217,8 +217,8 @@ def _carry_out(
             outcome = builder.end_workflow(outcome)
 
         result = builder.performed(outcome)
-        for guard in guards:
-            guard.record_outcome(outcome, result)
+        for interceptor in interceptors:
+            interceptor.record_outcome(outcome, result)
     except run.propagates:
         _signal_if_terminated(builder)
         raise
@@ -228,8 +228,8 @@ def _carry_out(
         outcome = raised_outcome(error)
     finally:
         slot.run = None
-        for guard in guards:
-            guard.stop()
+        for interceptor in interceptors:
+            interceptor.stop()
         if UNFINISHED_LINES:
             flush_unfinished_lines()
 
@@ -257,7 +257,7 @@ def _end_member(env: ProcessEnv, workflow: Workflow | None, result: JobResult) -
     is_killed = env.dies_after_body is not None and env.dies_after_body()
     if runs_again or is_killed:
         return result
-    return cast("GuardSource", workflow.run.task._celeriac).end_member(workflow, result)
+    return cast("InterceptorSource", workflow.run.task._celeriac).end_member(workflow, result)
 
 
 def _signal_if_terminated(builder: OutcomeBuilder) -> None:
@@ -304,12 +304,16 @@ async def perform_async(
 
     # Use the blob store and the state store on a thread, so that other tasks on the loop are not blocked.
     task = tasks.get(message.task)
-    has_blocking_guards = task is not None and cast("GuardSource", task._celeriac).has_blocking_guards()
+    has_blocking_interceptors = (
+        task is not None and cast("InterceptorSource", task._celeriac).has_blocking_interceptors()
+    )
     # For a repeated delivery, a guard looks up whether the earlier run has stored its outcome for a durable caller.
     may_have_ended_member = history and _is_linked(message, slot.env)
 
     # A *watched* message is part of a replacement whose end other calls wait for, and has a guard for that too.
-    uses_store = message.content_type == BLOB or has_blocking_guards or is_watched(message) or may_have_ended_member
+    uses_store = (
+        message.content_type == BLOB or has_blocking_interceptors or is_watched(message) or may_have_ended_member
+    )
     if uses_store:
         admitted = await run_in_thread(begin, message)
     else:
@@ -317,7 +321,7 @@ async def perform_async(
 
     if isinstance(admitted, JobResult):
         return admitted
-    return await _carry_out_async(tasks, message, slot, admitted.builder, admitted.guards)
+    return await _carry_out_async(tasks, message, slot, admitted.builder, admitted.interceptors)
 
 
 def _is_linked(message: Message, env: ProcessEnv) -> bool:
@@ -331,7 +335,7 @@ async def _carry_out_async(
     message: Message,
     slot: ExecutionSlot,
     builder: OutcomeBuilder,
-    guards: Sequence[RunGuard],
+    interceptors: Sequence[RunInterceptor],
 ) -> JobResult:
     """Like `_carry_out`, on the running loop."""
     slot.run = builder.run
@@ -369,8 +373,8 @@ async def _carry_out_async(
             result = await run_in_thread(builder.performed, outcome)
         else:
             result = builder.performed(outcome)
-        for guard in guards:
-            await guard.arecord_outcome(outcome, result)
+        for interceptor in interceptors:
+            await interceptor.arecord_outcome(outcome, result)
     except builder.run.propagates:
         raise
     except BaseException as error:  # noqa: BLE001 - to let it end the process would repeat the body
@@ -380,8 +384,8 @@ async def _carry_out_async(
         outcome = raised_outcome(error)
     finally:
         slot.run = None
-        for guard in guards:
-            guard.stop()
+        for interceptor in interceptors:
+            interceptor.stop()
         if UNFINISHED_LINES:
             flush_unfinished_lines()
 
@@ -438,10 +442,10 @@ class JobSlot(ExecutionSlot):
         self,
         tasks: Mapping[str, Runnable],
         env: ProcessEnv,
-        guard: Guard | None = None,
+        shield: Shield | None = None,
         waiting: Callable[[], AbstractContextManager[None]] | None = None,
     ) -> None:
-        super().__init__(env, guard, waiting)
+        super().__init__(env, shield, waiting)
         self._tasks = tasks
         self._at_start = copy_context()
         """The context before the first job, to whose values the variables in `TASK_SCOPED` return after each job."""
@@ -547,7 +551,7 @@ class JobSlot(ExecutionSlot):
             self.job = job
             self.log.seq = job.seq
             source = RequestSource(request, policy, env.run_environment)
-            run = Run(task, source.context(message.id), collects, self.log, self.waiting, env.propagates, self.guard)
+            run = Run(task, source.context(message.id), collects, self.log, self.waiting, env.propagates, self.shield)
 
             ignores_result = policy.ignore_result if job.ignore_result is None else job.ignore_result
             ignored = ignores_result or (env.results.is_disabled and not policy.has_own_backend)
@@ -612,20 +616,20 @@ class JobSlot(ExecutionSlot):
 
     def _perform_tick(self, job: JobFrame, final_state: FinalState | None) -> JobResult:
         """Run a job of a periodic task, unless it is a copy or would overlap with the previous run."""
-        guard = TickGuard(self._tasks, job, self.env.clock)
+        interceptor = TickInterceptor(self._tasks, job, self.env.clock)
         result = None
         try:
-            decision = guard.admit(final_state)
+            decision = interceptor.admit(final_state)
             result = decision if isinstance(decision, JobResult) else self._perform_as(job, decision)
             return result
         finally:
-            guard.release(result)
+            interceptor.release(result)
 
     async def _perform_tick_async(self, job: JobFrame) -> JobResult:
-        guard = TickGuard(self._tasks, job, self.env.clock)
+        interceptor = TickInterceptor(self._tasks, job, self.env.clock)
         result = None
         try:
-            decision = await run_in_thread(guard.admit, None)
+            decision = await run_in_thread(interceptor.admit, None)
             if decision is None:
                 result = await perform_async(self._tasks, job.message, self, history=job.history)
             elif isinstance(decision, JobResult):
@@ -634,7 +638,7 @@ class JobSlot(ExecutionSlot):
                 result = await run_in_thread(partial(self._perform_as, job), decision)
             return result
         finally:
-            await run_in_thread(guard.release, result)
+            await run_in_thread(interceptor.release, result)
 
     def _perform_as(self, job: JobFrame, final_state: FinalState | None) -> JobResult:
         return perform(self._tasks, job.message, self, history=job.history, final_state=final_state)
@@ -759,11 +763,11 @@ def _prepare_run(delivery: DeliveredCall, final_state: FinalState | None) -> _Ad
     read, or the node or a guard has decided a final state. Each guard is given the final state of the one before it.
     """
     builder = delivery.builder
-    guards = cast("GuardSource", builder.run.task._celeriac).run_guards(delivery, final_state)
-    for guard in guards:
-        decision = guard.admit(final_state)
+    interceptors = cast("InterceptorSource", builder.run.task._celeriac).run_interceptors(delivery, final_state)
+    for interceptor in interceptors:
+        decision = interceptor.admit(final_state)
         if isinstance(decision, JobResult):
-            for each in guards:
+            for each in interceptors:
                 each.record_answer(decision)
             return decision
         final_state = decision
@@ -777,12 +781,12 @@ def _prepare_run(delivery: DeliveredCall, final_state: FinalState | None) -> _Ad
     if final_state is not None:
         if builder.workflow is not None:
             builder.workflow.revoked_ancestors = delivery.slot.revoked_ancestors
-        return _run_failure_path(builder, guards, final_state)
+        return _run_failure_path(builder, interceptors, final_state)
 
     _report_start(builder, delivery.history)
-    for guard in guards:
-        guard.start()
-    return _AdmittedRun(builder, guards)
+    for interceptor in interceptors:
+        interceptor.start()
+    return _AdmittedRun(builder, interceptors)
 
 
 def _attach_hooks(builder: OutcomeBuilder, slot: ExecutionSlot) -> None:
@@ -870,8 +874,8 @@ def _fail_after_body(
 
     if isinstance(error, INTERRUPT_ERRORS):  # a second time limit, raised while the first was being handled
         builder.run.in_body = False
-        if slot.guard is not None:
-            slot.guard.close()
+        if slot.shield is not None:
+            slot.shield.close()
         final = FinalState(states.FAILURE, type(reported_error(error)).__name__, error.args)
     else:
         final = FinalState(
@@ -921,7 +925,7 @@ def _postpone(
     return JobResult(states.REJECTED, Requeue(UNAVAILABLE_DELAY_S))
 
 
-def _run_failure_path(builder: OutcomeBuilder, guards: Sequence[RunGuard], final: FinalState) -> JobResult:
+def _run_failure_path(builder: OutcomeBuilder, interceptors: Sequence[RunInterceptor], final: FinalState) -> JobResult:
     """End a task in a final state without running its body: call its hooks, and build its record and follow-ups."""
     outcome = _outcome_of(final)
 
@@ -937,8 +941,8 @@ def _run_failure_path(builder: OutcomeBuilder, guards: Sequence[RunGuard], final
     if builder.requeue_after_s:  # nothing of this outcome is committed yet
         return JobResult(states.REJECTED, Requeue(builder.requeue_after_s))
 
-    for guard in guards:
-        guard.record_final_state(outcome)
+    for interceptor in interceptors:
+        interceptor.record_final_state(outcome)
     verdict = builder.failure_verdict(outcome.error) if final.state == states.FAILURE else ACK
     summary = OutcomeSummary(discard_reason=final.discard_reason) if final.discard_reason else None
     return JobResult(

@@ -89,7 +89,7 @@ def _neighbour_stacks(
     env: ProcessEnv, slot: ExecutionSlot, performing: dict[int, list[FrameType]], threads: list[list[FrameType]]
 ) -> Iterator[Stack]:
     """Yield the stack of any other task that occupies the thread of a slot, whose own task cannot go on meanwhile."""
-    is_green = slot.guard is not None and slot.guard.is_green
+    is_green = slot.shield is not None and slot.shield.is_green
     for other in tuple(env.slots):
         other_run = other.run
         if other is slot or other_run is None:
@@ -104,10 +104,10 @@ def _neighbour_stacks(
 
 def _suspended_frames(slot: ExecutionSlot) -> list[FrameType]:
     """Return the frames of a slot's job if its greenlet is waiting, and otherwise none."""
-    if slot.guard is None:
+    if slot.shield is None:
         return []
 
-    performer = _performer(_callers(slot.guard.suspended_frame()))
+    performer = _performer(_callers(slot.shield.suspended_frame()))
     if performer is None:
         return []
     _, frames = performer

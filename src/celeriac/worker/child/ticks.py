@@ -67,7 +67,7 @@ def overlap_lock(job: JobFrame) -> OverlapLock | None:
     )
 
 
-class TickGuard:
+class TickInterceptor:
     """The checks around one run of a periodic task. Call `admit` before the run, and `release` after it in any case.
 
     A run may be sent more than once, and each sending is a *copy*. The checks use four keys in the state store:

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac.adapters.amqp.client.channel import (
     AmqpChannel,
     AmqpQueueCounts,
@@ -702,7 +702,7 @@ def test_an_interrupt_is_deferred_until_the_current_command_completes(link: Shar
 
     channel = link.open_channel(ignore_event)
     declare(channel, "q")
-    guard = shield.mine
+    guard = shields.mine
     aimed: list[bool] = []
 
     def aim() -> None:

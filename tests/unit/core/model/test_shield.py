@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from celeriac._core.execution.thread_interrupts import ThreadGuard
-from celeriac._core.model.runs.shield import Guard, InterruptPhase, shield
+from celeriac._core.execution.thread_interrupts import ThreadShield
+from celeriac._core.model.runs.shield import InterruptPhase, Shield, shields
 from celeriac._core.system.interpreter import IS_PYPY
 
 
@@ -31,26 +31,26 @@ def nothing_pending() -> Iterator[None]:
 
 
 def test_a_deferred_interrupt_is_raised_by_the_outermost_leave():
-    guard = Guard()
-    guard.enter()
-    guard.enter()
-    assert guard.interrupt(BrokenIn(), lambda: True, lambda: pytest.fail("sent"))
-    guard.leave()
+    shield = Shield()
+    shield.enter()
+    shield.enter()
+    assert shield.interrupt(BrokenIn(), lambda: True, lambda: pytest.fail("sent"))
+    shield.leave()
     with pytest.raises(BrokenIn):
-        guard.leave()
-    assert (guard.inside, guard.pending_interrupt) == (0, None)
+        shield.leave()
+    assert (shield.inside, shield.pending_interrupt) == (0, None)
 
 
 def test_an_interrupt_outside_the_guard_is_sent_unless_its_target_is_closed():
-    guard, sent = Guard(), []
-    assert guard.interrupt(BrokenIn(), lambda: True, lambda: sent.append(1))
+    shield, sent = Shield(), []
+    assert shield.interrupt(BrokenIn(), lambda: True, lambda: sent.append(1))
     assert sent == [1]
-    assert not guard.interrupt(BrokenIn(), lambda: False, lambda: sent.append(2))
-    assert (sent, guard.pending_interrupt) == ([1], None)
+    assert not shield.interrupt(BrokenIn(), lambda: False, lambda: sent.append(2))
+    assert (sent, shield.pending_interrupt) == ([1], None)
 
 
 def test_enter_waits_while_another_thread_is_deciding_to_interrupt():
-    guard, order = Guard(), []
+    shield, order = Shield(), []
     aiming, go = threading.Event(), threading.Event()
 
     def is_open() -> bool:
@@ -59,22 +59,22 @@ def test_enter_waits_while_another_thread_is_deciding_to_interrupt():
         order.append("aimed")
         return False
 
-    other = threading.Thread(target=guard.interrupt, args=(BrokenIn(), is_open, lambda: None))
+    other = threading.Thread(target=shield.interrupt, args=(BrokenIn(), is_open, lambda: None))
     other.start()
     aiming.wait(10)
     threading.Timer(0.02, go.set).start()
-    guard.enter()
+    shield.enter()
     order.append("entered")
     other.join(10)
     assert order == ["aimed", "entered"]
-    assert guard.inside == 1
+    assert shield.inside == 1
 
 
 def test_an_interrupt_raised_during_enter_leaves_the_guard_unentered():
     results: list[tuple[int, bool]] = []
 
     def enter() -> None:
-        thread_guard = ThreadGuard()
+        thread_guard = ThreadShield()
         ready, sent = threading.Event(), threading.Event()
 
         def send_interrupt() -> None:
@@ -98,24 +98,24 @@ def test_an_interrupt_raised_during_enter_leaves_the_guard_unentered():
 
 
 def test_an_interrupt_that_was_already_raised_does_not_block_enter():
-    guard = Guard()
-    guard.pending_interrupt = InterruptPhase.SENT
-    guard.enter()
-    assert (guard.inside, guard.pending_interrupt) == (1, None)
+    shield = Shield()
+    shield.pending_interrupt = InterruptPhase.SENT
+    shield.enter()
+    assert (shield.inside, shield.pending_interrupt) == (1, None)
 
 
 def test_no_interrupt_is_raised_after_the_guard_is_closed():
     outcomes = []
 
     def work() -> None:
-        guard = ThreadGuard()
+        shield = ThreadShield()
         is_open = [False]
 
         def send_interrupt() -> None:
             # Once, and only inside the `try`: a second exception could arrive in the handler of the first.
             for _ in range(50):
                 time.sleep(0.0001)
-                if guard.send_interrupt(BrokenIn(), lambda: is_open[0]):
+                if shield.send_interrupt(BrokenIn(), lambda: is_open[0]):
                     return
 
         other = threading.Thread(target=send_interrupt)
@@ -124,19 +124,19 @@ def test_no_interrupt_is_raised_after_the_guard_is_closed():
             is_open[0] = True
             time.sleep(0.0002)
             is_open[0] = False
-            guard.close()
+            shield.close()
             outcomes.append("whole")
         except BrokenIn:
             is_open[0] = False
             outcomes.append("broken")
         while True:
             try:
-                guard.close()
+                shield.close()
                 other.join(10)
                 break
             except BrokenIn:  # as a body that was broken into on its way out
                 continue
-        guard.close()
+        shield.close()
         for _ in range(1000):
             pass
 
@@ -149,11 +149,11 @@ def test_no_interrupt_is_raised_after_the_guard_is_closed():
 
 def test_each_thread_has_a_guard_of_its_own():
     seen = []
-    thread = threading.Thread(target=lambda: seen.append(shield.mine))
+    thread = threading.Thread(target=lambda: seen.append(shields.mine))
     thread.start()
     thread.join(10)
-    assert seen[0] is not shield.mine
-    assert shield.mine is shield.mine
+    assert seen[0] is not shields.mine
+    assert shields.mine is shields.mine
 
 
 def test_a_finalizer_finds_a_guard_while_that_of_its_thread_is_being_made():
@@ -161,9 +161,9 @@ def test_a_finalizer_finds_a_guard_while_that_of_its_thread_is_being_made():
     seen = []
 
     def first_use():
-        sys.setprofile(lambda frame, event, _: event == "call" and seen.append(hasattr(shield, "mine")))
+        sys.setprofile(lambda frame, event, _: event == "call" and seen.append(hasattr(shields, "mine")))
         try:
-            return shield.mine
+            return shields.mine
         finally:
             sys.setprofile(None)
 

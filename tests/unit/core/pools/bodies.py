@@ -21,7 +21,7 @@ from typing import Any
 
 from celeriac import Celeriac, Task
 from celeriac._core.model.runs.context import get_current_run
-from celeriac._core.model.runs.shield import shield
+from celeriac._core.model.runs.shield import shields
 from celeriac.exceptions import SoftTimeLimitExceeded
 
 app = Celeriac("bodies", broker="memory://bodies", set_as_current=False)
@@ -169,15 +169,15 @@ async def short_async(number: int, seconds: float) -> int:
 
 def _write() -> None:
     """Two words change together, like what a store does."""
-    guard = shield.mine
-    guard.enter()
+    shield = shields.mine
+    shield.enter()
     try:
         board[WRITES] += 1
         for _ in range(20):
             pass
         board[WRITTEN] += 1
     finally:
-        guard.leave()
+        shield.leave()
 
 
 @app.task(name="store_sync")

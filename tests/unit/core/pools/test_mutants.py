@@ -13,8 +13,8 @@ from msgspec import Struct
 
 from celeriac._core.execution import thread_interrupts
 from celeriac._core.execution.coroutine_interrupts import InterruptibleCoroutine
-from celeriac._core.execution.thread_interrupts import ThreadGuard
-from celeriac._core.model.runs.shield import Guard, InterruptPhase
+from celeriac._core.execution.thread_interrupts import ThreadShield
+from celeriac._core.model.runs.shield import InterruptPhase, Shield
 from celeriac._core.pools.asyncio import AsyncioHost
 from celeriac._core.pools.blocked_jobs import BlockedJobs
 from celeriac._core.pools.channel import NodeChannel
@@ -57,13 +57,13 @@ def _gives_back_all(self: Any, seqs: frozenset[int] | None) -> None:
     self._channel.send_frame(ReturnedFrame(tuple(seqs or ())))
 
 
-def _sends_whatever(self: ThreadGuard, error: BaseException, is_open: Callable[[], bool]) -> bool:
+def _sends_whatever(self: ThreadShield, error: BaseException, is_open: Callable[[], bool]) -> bool:
     is_open()
     raise_in_thread(self._thread, type(error))
     return True
 
 
-def _ignores_the_shield(self: Guard, error: BaseException, is_open: Callable[[], bool], send: Any) -> bool:
+def _ignores_the_shield(self: Shield, error: BaseException, is_open: Callable[[], bool], send: Any) -> bool:
     if not is_open():
         return False
     send()
@@ -74,7 +74,7 @@ def _ignores_the_shield(self: Guard, error: BaseException, is_open: Callable[[],
 def _strikes_the_slot(self: Any, pending: Any, now: float) -> bool:
     """Late, and whatever runs there then."""
     time.sleep(0.004)
-    pending.slot.guard.send_interrupt(pending.error, lambda: pending.slot.runner.accept_interrupt(pending.error))
+    pending.slot.shield.send_interrupt(pending.error, lambda: pending.slot.runner.accept_interrupt(pending.error))
     return True
 
 
@@ -112,7 +112,7 @@ def _plant_slowness() -> None:
 
 def _plant_no_taking_back() -> None:
     _plant_slowness()
-    ThreadGuard.close = Guard.close
+    ThreadShield.close = Shield.close
 
 
 def _does_not_wait(self: SlotRegistry) -> bool:
@@ -256,14 +256,14 @@ FAULTS = [
     ),
     Fault(
         "sends without looking",
-        _set(ThreadGuard, "send_interrupt", _sends_whatever),
+        _set(ThreadShield, "send_interrupt", _sends_whatever),
         test_interrupts.test_interrupts_near_the_end_of_a_job_hit_only_that_job,
         "threads",
         ("short",),
     ),
     Fault(
         "ignores the shield",
-        _set(Guard, "interrupt", _ignores_the_shield),
+        _set(Shield, "interrupt", _ignores_the_shield),
         test_interrupts.test_interrupts_near_the_end_of_a_job_hit_only_that_job,
         "threads",
         ("store",),

@@ -2,8 +2,8 @@
 
 A time limit can interrupt a task at any instruction, with an exception that a signal handler raises or another thread
 sends. Inside an adapter, that would leak a lock or a transaction. Adapters therefore mark their critical sections, and
-the exception is deferred until the thread leaves the section. Each thread has a `Guard` for this, which it reaches as
-``shield.mine``. Code inside a critical section is *shielded*.
+the exception is deferred until the thread leaves the section. Each thread has a `Shield` for this, which it reaches as
+``shields.mine``. Code inside a critical section is *shielded*.
 
 Between two threads this needs a protocol, because checking and raising are separate steps. The interrupting thread
 announces its intent, then checks whether the target is in a critical section, then sends. The target marks its entry,
@@ -37,7 +37,7 @@ class InterruptPhase(enum.Enum):
     """The exception has been sent. It will be raised soon, or already was."""
 
 
-class Guard:
+class Shield:
     """The interrupt state of one thread. Other threads may call only `interrupt` and `suspended_frame`."""
 
     __slots__ = ("inside", "pending_interrupt")
@@ -161,18 +161,18 @@ class Guard:
         self.pending_interrupt = None
 
 
-class Shield(threading.local):
-    """Thread-local access to each thread's `Guard`."""
+class Shields(threading.local):
+    """Thread-local access to each thread's `Shield`."""
 
-    mine = Guard()
+    mine = Shield()
     """A fallback for finalizers that run while the thread's own guard is being created. It is never interrupted."""
 
     def __init__(self) -> None:
-        self.mine = Guard()
+        self.mine = Shield()
 
 
-shield = Shield()
-"""Call ``shield.mine.enter()`` before a critical section and ``shield.mine.leave()`` after it."""
+shields = Shields()
+"""Call ``shields.mine.enter()`` before a critical section and ``shields.mine.leave()`` after it."""
 
 
 def shielded(function: Callable[P, T]) -> Callable[P, T]:
@@ -180,11 +180,11 @@ def shielded(function: Callable[P, T]) -> Callable[P, T]:
 
     @wraps(function)
     def inside(*args: P.args, **kwargs: P.kwargs) -> T:
-        guard = shield.mine
-        guard.enter()
+        shield = shields.mine
+        shield.enter()
         try:
             return function(*args, **kwargs)
         finally:
-            guard.leave()
+            shield.leave()
 
     return inside

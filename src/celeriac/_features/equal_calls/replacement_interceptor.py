@@ -34,14 +34,14 @@ from celeriac._features.equal_calls.gate import Lease, key_renewer
 from celeriac._features.equal_calls.replacements import ACTIVE, ACTIVE_KEY, End, WatchedReplacement
 from celeriac._features.equal_calls.rules import kept_s
 from celeriac._features.equal_calls.unique import can_read_results
-from celeriac.worker.child.guards import DeliveredCall, RunGuard
+from celeriac.worker.child.interceptors import DeliveredCall, RunInterceptor
 
 log = logging.getLogger("celeriac.client")
 
 _warnings = LogThrottle(1, 60.0)
 
 
-class ReplacementGuard(RunGuard):
+class ReplacementInterceptor(RunInterceptor):
     """Follows a call that may begin a watched replacement, or a task that is part of one or more."""
 
     def __init__(self, delivery: DeliveredCall, app: AppLike) -> None:

@@ -33,11 +33,11 @@ from celeriac._core.wire.protocol2 import decode_head
 from celeriac._core.wire.records import RecordHead, encode_success
 from celeriac._features.durable.journals.store import journals_of
 from celeriac._features.equal_calls.gate import CallGate, Postponed, SharedOutcome, Superseded
-from celeriac.worker.child.guards import UNAVAILABLE_DELAY_S, DeliveredCall, RunGuard
+from celeriac.worker.child.interceptors import UNAVAILABLE_DELAY_S, DeliveredCall, RunInterceptor
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder
 
 
-class EqualCallGuard(RunGuard):
+class EqualCallInterceptor(RunInterceptor):
     """Lets the equal calls of a unique or debounced task share one run."""
 
     def __init__(self, delivery: DeliveredCall, task: TaskLike) -> None:

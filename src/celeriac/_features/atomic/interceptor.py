@@ -28,7 +28,7 @@ from celeriac._core.wire.sealing import Sealing, seal, unseal
 from celeriac._features.atomic.transaction import find_completion
 from celeriac._settings.serializers import sealing_of
 from celeriac.worker.child.env import ProcessEnv
-from celeriac.worker.child.guards import UNAVAILABLE_DELAY_S, DeliveredCall, RunGuard
+from celeriac.worker.child.interceptors import UNAVAILABLE_DELAY_S, DeliveredCall, RunInterceptor
 
 _YIELDING_ERRORS = frozenset({"WorkerLostError", "TimeLimitExceeded", "TaskRevokedError", "Terminated"})
 """The errors with which a node ends a task without knowing whether its body has committed.
@@ -47,7 +47,7 @@ class AtomicRun:
     def __init__(self, env: ProcessEnv, run: Run, receipt: Receipt, needs_value: bool, sealing: Sealing) -> None:
         self.call = AtomicCall(run.task.name, run.context.id or "", receipt)
         self.completion: Record | None = None
-        """The record of an earlier run, if `AtomicGuard.admit` has looked it up and found it."""
+        """The record of an earlier run, if `AtomicInterceptor.admit` has looked it up and found it."""
         self.requeue_after_s = 0.0
         """The delay of the message, which `transaction.py` sets when it returns the message to its queue."""
         # `run` itself is not kept. It refers to this object, and only a garbage collection could free such a cycle.
@@ -91,7 +91,7 @@ class AtomicRun:
         return value
 
 
-class AtomicGuard(RunGuard):
+class AtomicInterceptor(RunInterceptor):
     """Gives the run of an atomic task its `AtomicRun`, and lets a call that has committed succeed."""
 
     def __init__(self, delivery: DeliveredCall, task: TaskLike) -> None:

@@ -11,10 +11,10 @@ from celeriac._core.engine.effects import FinalState
 from celeriac._core.model.marks.attempts import Cause, cause_of
 from celeriac._core.model.runs.streams import STREAMS_MAX, STREAMS_PROPERTY
 from celeriac._features.output.run import output_of
-from celeriac.worker.child.guards import DeliveredCall, RunGuard
+from celeriac.worker.child.interceptors import DeliveredCall, RunInterceptor
 
 
-class OutputGuard(RunGuard):
+class OutputInterceptor(RunInterceptor):
     """Takes part in the repeated runs of a task that is not durable."""
 
     def __init__(self, delivery: DeliveredCall) -> None:

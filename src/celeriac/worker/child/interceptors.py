@@ -2,14 +2,14 @@
 
 Some features have to consult a store before a message runs. An equal call may already have the outcome, another worker
 may hold the journal of a durable task, and an atomic task may have committed before its process died. Each of these
-features has a `RunGuard` in its module ``guard.py``. `celeriac.worker.child.execute` gets the guards of a delivery from
+features has a `RunInterceptor` in its module ``interceptor.py``. `celeriac.worker.child.execute` gets the guards of a delivery from
 its task, and calls them at the same points of every run without knowing which features they belong to.
 
 A *job* is one delivery of a message to a child, and its `JobResult` is what the node commits for it. A *final state* is
 a state, such as FAILURE after a crash, that is recorded for a call without running its body.
 
 A *plain* job, which uses no special feature (`celeriac._core.engine.plain`), has no guards. The checks of a periodic
-task (`TickGuard`) are not a `RunGuard`, because they begin before the message is decoded, and also enclose a job that
+task (`TickInterceptor`) are not a `RunInterceptor`, because they begin before the message is decoded, and also enclose a job that
 has no run.
 """
 
@@ -64,7 +64,7 @@ class DeliveredCall(Struct, frozen=True):
         return JobResult(state, ACK, records=builder.records(), follow_ups=builder.messages(), summary=summary)
 
 
-class RunGuard(Protocol):
+class RunInterceptor(Protocol):
     """The part of one feature in one delivery. It is created with the `DeliveredCall`.
 
     A delivery takes one of three courses:
@@ -113,10 +113,10 @@ class RunGuard(Protocol):
         return
 
 
-class GuardSource(Protocol):
+class InterceptorSource(Protocol):
     """The members of `task._celeriac` through which a child gets the guards, since it cannot import the features."""
 
-    def run_guards(self, delivery: DeliveredCall, final_state: FinalState | None) -> Sequence[RunGuard]:
+    def run_interceptors(self, delivery: DeliveredCall, final_state: FinalState | None) -> Sequence[RunInterceptor]:
         """Return the guards of a delivery, in the order in which they decide."""
         ...
 
@@ -124,6 +124,6 @@ class GuardSource(Protocol):
         """Store the outcome for the durable task that waits for it in `durable.call`. Return what is left to commit."""
         ...
 
-    def has_blocking_guards(self) -> bool:
+    def has_blocking_interceptors(self) -> bool:
         """Return whether the guards of this task wait for a store before a coroutine starts."""
         ...

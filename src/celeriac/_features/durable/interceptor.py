@@ -26,10 +26,10 @@ from celeriac._core.model.runs.context import enter_run, leave_run
 from celeriac._core.model.runs.run import JobResult, Outcome, OutcomeSummary
 from celeriac._core.wire.arguments import restore_result
 from celeriac._features.durable.admission import Duplicate, DurableJob, begin_run
-from celeriac.worker.child.guards import UNAVAILABLE_DELAY_S, DeliveredCall, RunGuard
+from celeriac.worker.child.interceptors import UNAVAILABLE_DELAY_S, DeliveredCall, RunInterceptor
 
 
-class DurableGuard(RunGuard):
+class DurableInterceptor(RunInterceptor):
     """Gives the run of a durable task its journal. The run itself records how it ends."""
 
     def __init__(self, delivery: DeliveredCall, task: TaskLike) -> None:
