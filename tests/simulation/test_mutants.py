@@ -379,11 +379,11 @@ def gives_work_to_who_stood_in(patch):
 
 
 def runs_suspects_among_others(patch):
-    patch.setattr(EngineState, "is_suspect", lambda state, flight, pool: False)
+    patch.setattr(EngineState, "needs_isolation", lambda state, flight, pool: False)
 
 
 def never_runs_suspects(patch):
-    patch.setattr(step, "dispatch_suspects", nothing)
+    patch.setattr(step, "dispatch_isolated", nothing)
 
 
 def reckons_with_suspects_that_wait(patch):
@@ -395,7 +395,7 @@ def reckons_with_suspects_that_wait(patch):
         for child, number in before:
             child.waits = number
 
-    wrap(patch, step, "dispatch_suspects", none_waits)
+    wrap(patch, step, "dispatch_isolated", none_waits)
 
 
 def blames_nobody_for_a_crash(patch):

@@ -152,14 +152,14 @@ def on_kept_permits_found(state: EngineState, event: KeptPermitsFound, now: Now,
     else:
         if event.buckets:
             note_holder(state, job, event.buckets, now)
-        is_suspect = state.is_suspect(job, state.pool_of(job.task))
-        job.release_at = now.monotonic + ALONE_WAIT_S if is_suspect else _release_time(state, now)
+        needs_isolation = state.needs_isolation(job, state.pool_of(job.task))
+        job.release_at = now.monotonic + ALONE_WAIT_S if needs_isolation else _release_time(state, now)
         state.backlog_of(job).appendleft(job)  # it goes first, because other calls wait for its places
 
 
 def _pools_with_work(state: EngineState, limited: list[InFlightJob]) -> list[PoolState]:
     of_limited = {state.pool_of(job.task) for job in (*limited, *state.resuming)}
-    return [pool for pool in state.pools.values() if pool.backlog or pool.suspects or pool in of_limited]
+    return [pool for pool in state.pools.values() if pool.backlog or pool.isolated or pool in of_limited]
 
 
 def _learn_for_several_pools(state: EngineState, event: Delivered, first_seq: int) -> None:
@@ -274,7 +274,7 @@ def _in_served_pool(state: EngineState, task: TaskPolicy, delivery: Delivery) ->
 
 def _queue_crashed(state: EngineState, job: InFlightJob, now: Now) -> None:
     """Queue a job whose message has crashed a process before, so that it may need a child of its own."""
-    if state.is_suspect(job, state.pool_of(job.task)):
+    if state.needs_isolation(job, state.pool_of(job.task)):
         job.release_at = now.monotonic + ALONE_WAIT_S
     state.backlog_of(job).append(job)
 

@@ -85,7 +85,7 @@ def _replace_child(
     pool = child.pool_state
     respawn_at = now.monotonic + respawn_delay_s(failures, state.policy.respawn_max_s)
     if child.alone:
-        if failures and pool.suspects:
+        if failures and pool.isolated:
             state.spawns.append(PendingSpawn(respawn_at, pool, failures, alone=True))
     elif was_host and child.replace and count_missing(state, pool) > 0:
         if pool.spares:
@@ -168,9 +168,9 @@ def _crash(
 
     pool = state.pool_of(task)
     is_last_attempt_in_shared_pool = pool.shared and state.is_last_attempt(job)
-    if is_last_attempt_in_shared_pool and not state.is_suspect(job, pool):
+    if is_last_attempt_in_shared_pool and not state.needs_isolation(job, pool):
         # One more crash would bury the job, but it shared its process, so a neighbour may be to blame. No crash is
-        # counted. The cause in its history makes `is_suspect` true at the next delivery, so that it then runs alone.
+        # counted. The cause in its history makes `needs_isolation` true at the next delivery, so that it then runs alone.
         out.items.append(SettleItem(job.receipt, Requeue(cause=Cause.PROCESS_DIED), head=job.head))
         return "requeued without counting an attempt"
 

@@ -21,7 +21,7 @@ only about one round (`LaneSearch`).
 
 In any worker, also with one pool, `release_overdue` hands back the jobs that have found no slot in time. Two kinds of
 job are released in their own way. A *suspect* may have crashed a child, and so waits for a process of its own
-(`EngineState.is_suspect`). A *failure path* is a job that only ends its task in a final state, without running the
+(`EngineState.needs_isolation`). A *failure path* is a job that only ends its task in a final state, without running the
 body.
 """
 
@@ -103,7 +103,7 @@ def limit_request(
     if not total_capacity or not can_take_messages(state):
         return 0
 
-    budget = refill_budget(state, now) - surplus - sum(len(pool.suspects) for pool in state.pools.values())
+    budget = refill_budget(state, now) - surplus - sum(len(pool.isolated) for pool in state.pools.values())
     # Every pool has room. Messages beyond the room of the fullest one may have to be set aside, so the budget must
     # cover them.
     if least_capacity:
@@ -222,7 +222,7 @@ def release_overdue(state: EngineState, pool: PoolState, out: EngineOutput, now:
             job.release_at = max(job.release_at, pool.started_at + START_WAIT_S)
     due_by = now.monotonic if _is_served(state, pool) else inf
     _release_due(state, pool.backlog, due_by, now, out, alone=False)
-    _release_due(state, pool.suspects, due_by, now, out, alone=True)
+    _release_due(state, pool.isolated, due_by, now, out, alone=True)
 
 
 def _is_served(state: EngineState, pool: PoolState) -> bool:

@@ -159,7 +159,7 @@ def _empty_backlogs(state: EngineState, out: EngineOutput) -> None:
     """
     for pool in state.pools.values():
         _spawn_for_failure_paths(state, pool, out)
-        for queue, children in ((pool.backlog, pool.hosts), (pool.suspects, pool.alone)):
+        for queue, children in ((pool.backlog, pool.hosts), (pool.isolated, pool.alone)):
             can_run = not state.is_grace_over and any(child.up and not child.killed for child in children)
             can_run_failure_path = any(not child.leaving for child in children)
 

@@ -67,7 +67,7 @@ from celeriac._core.engine.events import (
     TimeLimitsChanged,
 )
 from celeriac._core.engine.limits import apply_limits, on_overrides, on_pauses, on_permits, on_rate_limit
-from celeriac._core.engine.pool_size import dispatch_suspects, on_resize, start_dormant_pool
+from celeriac._core.engine.pool_size import dispatch_isolated, on_resize, start_dormant_pool
 from celeriac._core.engine.pool_use import on_tasks_seen
 from celeriac._core.engine.prefetch import check_overruns, on_prefetch, update_prefetch
 from celeriac._core.engine.running import (
@@ -153,7 +153,7 @@ def handle_events(state: EngineState, events: Sequence[Event], now: Now) -> list
 
         _handle_due(state, now, out)
         for pool in state.pools.values():
-            if pool.backlog or pool.suspects:
+            if pool.backlog or pool.isolated:
                 _dispatch_pool(state, pool, now, out)
 
         request_messages(state, now, out)
@@ -205,9 +205,9 @@ def _dispatch_pool(state: EngineState, pool: PoolState, now: Now, out: EngineOut
         start_dormant_pool(state, pool, now, out)
     if pool.backlog and not pool.is_reserved:
         dispatch_backlog(state, pool, now, out)
-    if pool.suspects:
-        dispatch_suspects(state, pool, now, out)
-    if pool.backlog or pool.suspects:
+    if pool.isolated:
+        dispatch_isolated(state, pool, now, out)
+    if pool.backlog or pool.isolated:
         release_overdue(state, pool, out, now)
     # The limited jobs in `limited_behind` wait for older jobs of the backlog. That has become shorter, so they may be
     # first now, or may have been handed back with it. The limits are therefore applied again at once.

@@ -296,7 +296,7 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
 
     The job takes the first of these that applies:
 
-    - A job that may have crashed a process joins the pool's `suspects`, to run in a child of its own.
+    - A job that may have crashed a process joins the pool's `isolated`, to run in a child of its own.
     - A child with an idle slot gets the job.
     - A busy child gets it as prefetch, if it may be part of a reserve (`celeriac._core.engine.reserve`).
     - The first call of a key joins the backlog, to be prefetched like an ordinary job.
@@ -311,9 +311,9 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
 
     pool = state.pool_of(job.task)
     idle_children = [host for host in pool.hosts if host.takes_jobs and len(host.in_flight) < host.slots]
-    if state.is_suspect(job, pool):
+    if state.needs_isolation(job, pool):
         job.release_at = now_s + ALONE_WAIT_S
-        pool.suspects.append(job)
+        pool.isolated.append(job)
     elif idle_children:
         dispatch_to_idle(state, min(idle_children, key=lambda host: len(host.in_flight)), job, now, out)
     elif child := child_for_reserve(state, pool, job, limiter):

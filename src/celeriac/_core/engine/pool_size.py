@@ -130,7 +130,7 @@ def on_resize(state: EngineState, event: ResizeRequested, now: Now, out: EngineO
         return
 
     # An autoscaled pool without children must still ask for a message, so it becomes an on-demand pool of one child.
-    is_busy = pool.backlog or pool.suspects or any(child.in_flight for child in (*pool.hosts, *pool.spares))
+    is_busy = pool.backlog or pool.isolated or any(child.in_flight for child in (*pool.hosts, *pool.spares))
     pool.dormant = not pool.target and not is_busy
     # The target is 0 only while the children are retired. A dormant pool's target is the number that it will start.
     pool.target = 0 if pool.dormant else max(1, pool.target)
@@ -170,7 +170,7 @@ def start_dormant_pool(state: EngineState, pool: PoolState, now: Now, out: Engin
         spawn(state, out, pool)
 
 
-def _dispatch_suspect_to_main(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) -> None:
+def _dispatch_isolated_to_main(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) -> None:
     """Run suspect jobs one at a time in the main process, because their code may not work in a fork.
 
     Other jobs continue beside the suspect, so a crash ends them too. That makes none of them a dead letter, because a
@@ -178,29 +178,29 @@ def _dispatch_suspect_to_main(state: EngineState, pool: PoolState, now: Now, out
     """
     for child in pool.hosts:
         active_jobs = (job for job in child.in_flight.values() if not (job.is_failure_path or job.phase == "waiting"))
-        if child.takes_jobs and not any(state.is_suspect(job, pool) for job in active_jobs):
-            dispatch_to_idle(state, child, pool.suspects.popleft(), now, out)
+        if child.takes_jobs and not any(state.needs_isolation(job, pool) for job in active_jobs):
+            dispatch_to_idle(state, child, pool.isolated.popleft(), now, out)
             return
 
 
-def dispatch_suspects(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) -> None:
+def dispatch_isolated(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) -> None:
     """Give each suspect job its own child, starting up to `ALONE_MAX` of them."""
-    suspects = pool.suspects
+    isolated = pool.isolated
     if pool.policy.in_main:
-        _dispatch_suspect_to_main(state, pool, now, out)
+        _dispatch_isolated_to_main(state, pool, now, out)
         return
     for child in pool.alone:
-        if suspects and child.takes_jobs and not child.in_flight:
-            dispatch_to_idle(state, child, suspects.popleft(), now, out)
-    if suspects and pool.target and not state.stopping:
-        _spawn_for_suspects(state, pool, out)
+        if isolated and child.takes_jobs and not child.in_flight:
+            dispatch_to_idle(state, child, isolated.popleft(), now, out)
+    if isolated and pool.target and not state.stopping:
+        _spawn_for_isolated(state, pool, out)
 
 
-def _spawn_for_suspects(state: EngineState, pool: PoolState, out: EngineOutput) -> None:
+def _spawn_for_isolated(state: EngineState, pool: PoolState, out: EngineOutput) -> None:
     # A child whose job waits is not counted, because the awaited task may be a suspect too.
     waiting_count = min(state.policy.extra_max, sum(1 for child in pool.alone if child.waits))
     child_count = sum(1 for child in pool.alone if not child.leaving) - waiting_count
     child_count += sum(1 for start in state.spawns if start.pool is pool and start.alone)
     busy_count = sum(1 for child in pool.alone if child.in_flight and not child.waits)
-    for _ in range(min(ALONE_MAX, busy_count + len(pool.suspects)) - child_count):
+    for _ in range(min(ALONE_MAX, busy_count + len(pool.isolated)) - child_count):
         spawn(state, out, pool, alone=True)

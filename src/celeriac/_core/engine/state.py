@@ -26,7 +26,7 @@ The modules of the engine use these terms:
 - An *at-most-once* job (``acks_late=False``) is acknowledged before it starts, and waits until the broker has confirmed
   that.
 - A *limited* job belongs to a task with a rate limit or a concurrency limit (`celeriac._core.engine.limits`).
-- A *suspect* job may have crashed a process that ran several jobs, and must now run alone (`EngineState.is_suspect`).
+- A *suspect* job may have crashed a process that ran several jobs, and must now run alone (`EngineState.needs_isolation`).
 
 These terms concern lanes and limits:
 
@@ -389,6 +389,7 @@ class PoolState:
         "hosts",
         "is_failing",
         "is_reserved",
+        "isolated",
         "limited_behind",
         "limited_ready",
         "limited_reserve",
@@ -401,7 +402,6 @@ class PoolState:
         "slots",
         "spares",
         "started_at",
-        "suspects",
         "target",
     )
 
@@ -437,7 +437,7 @@ class PoolState:
 
         self.backlog: deque[InFlightJob] = deque()
         """Claimed jobs that are not in any child. Usually empty."""
-        self.suspects: deque[InFlightJob] = deque()
+        self.isolated: deque[InFlightJob] = deque()
         """The backlog of jobs that must run in a process of their own."""
 
         self.capacity = 0
@@ -614,7 +614,7 @@ class EngineState:
 
         Each is the first call of its key under a rate limit of this worker, so it has no earlier start to wait for.
         """
-        queues = (queue for pool in self.pools.values() for queue in (pool.backlog, pool.suspects))
+        queues = (queue for pool in self.pools.values() for queue in (pool.backlog, pool.isolated))
         self.backlogs = (*queues, self.limited, self.resuming)
         """The backlog and the suspect queue of every pool, the limited jobs, and the resuming ones."""
         self.limits = LimitState(policy.batch_max)
@@ -751,11 +751,11 @@ class EngineState:
         if job.limiter is not None and self.first_calls.get(job.limiter) is not job:
             return self.limited
         pool = self.pool_of(job.task)
-        if not job.is_failure_path and self.is_suspect(job, pool):
-            return pool.suspects
+        if not job.is_failure_path and self.needs_isolation(job, pool):
+            return pool.isolated
         return pool.backlog
 
-    def is_suspect(self, job: InFlightJob, pool: PoolState) -> bool:
+    def needs_isolation(self, job: InFlightJob, pool: PoolState) -> bool:
         """Return whether the job must run in a process of its own.
 
         When a process with many jobs dies, the cause is unknown and every running job counts a crash. So that this

@@ -23,8 +23,8 @@ _STORM_RETRIES_MIN = 20
 _STORM_SHARE = 0.8
 _QUIET_S = 15.0
 """Within this time, every worker has reported the retries that it has asked for."""
-_SUSPECT_ERRORS_MIN = 10
-_SUSPECT_SHARE = 0.5
+_FAILING_ERRORS_MIN = 10
+_FAILING_SHARE = 0.5
 _HEALTHY_SHARE = 0.1
 _CHANCE_MAX = 0.001
 
@@ -69,9 +69,9 @@ class RunCounts(Struct, frozen=True, array_like=True):
         return self.retry_due_at <= min(self.completed_at, now - _QUIET_S)
 
     @property
-    def is_suspect(self) -> bool:
+    def is_failing(self) -> bool:
         """Whether so many of a worker's runs have raised that the worker may be the cause."""
-        return self.errors >= _SUSPECT_ERRORS_MIN and self.errors >= _SUSPECT_SHARE * self.runs
+        return self.errors >= _FAILING_ERRORS_MIN and self.errors >= _FAILING_SHARE * self.runs
 
     def is_worse_than(self, others: RunCounts) -> bool:
         """Return whether the other workers have meanwhile completed too many runs for that to be luck."""

@@ -419,9 +419,9 @@ def _fault_of(worker: WorkerRecord, records: Sequence[WorkerRecord]) -> str | No
     if worker.outage:
         return f"it cannot take or finish tasks: {worker.outage}"
     for task, own in worker.runs.items():
-        if own.is_suspect:
+        if own.is_failing:
             peers = [each.periods.get(task, ()) for each in records if {*each.queues} & {*worker.queues}]
-            sound = [periods for periods in peers if not sum(periods, RunCounts()).is_suspect]
+            sound = [periods for periods in peers if not sum(periods, RunCounts()).is_failing]
             others = sum((runs_since(periods, own.first_error_at) for periods in sound), RunCounts())
             if own.is_worse_than(others):
                 return f"{own.errors:,} of {own.runs:,} runs of {task}, against {others.errors:,} of {others.runs:,} elsewhere"
