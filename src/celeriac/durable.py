@@ -37,7 +37,7 @@ from celeriac._features.durable.steps import LoopCall, StepCall
 from celeriac._features.durable.waits import EventCall, SleepCall, When
 from celeriac._features.durable.writer import describe
 from celeriac.canvas import Signature
-from celeriac.canvas.mapping import as_node
+from celeriac.canvas.mapping import as_expression
 
 __all__ = [
     "Cancelled",
@@ -383,4 +383,4 @@ def _task_call(driver: Driver, name: str | Step, signature: object, timeout: Whe
         advice = f"give a signature such as task.s(), not {type(signature).__name__}"
         advice += "; to call several tasks at once, pass group(signatures)"
         refuse(TypeError(describe(run.task.name, text, advice)))
-    return TaskCall(run, driver, text, options, as_node(signature), timeout=timeout, propagate=propagate)
+    return TaskCall(run, driver, text, options, as_expression(signature), timeout=timeout, propagate=propagate)

@@ -10,7 +10,7 @@ import pytest
 from celeriac import Celeriac
 from celeriac._core.model.message import Ack, Settlement
 from celeriac._core.model.runs.context import RunEnvironment
-from celeriac._core.wire.signatures import mapping_of, node_of
+from celeriac._core.wire.signatures import expression_of, mapping_of
 from celeriac.canvas import chain, chord, group, signature
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
@@ -179,5 +179,5 @@ def test_captured_signatures_are_read_and_written_the_same(name):
     for _, body in of_vector(name):
         for key in ("callbacks", "errbacks", "chain"):
             for mapping in body[2][key] or ():
-                assert mapping_of(node_of(mapping)) == mapping
+                assert mapping_of(expression_of(mapping)) == mapping
                 assert dict(signature(mapping)) == mapping

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac._core.wire.signatures import mapping_of, node_of
+from celeriac._core.wire.signatures import expression_of, mapping_of
 from support.workflow_bench import CRASHES, Bench, Case
 from support.workflow_meaning import grown
 
@@ -40,4 +40,4 @@ def test_a_workflow_survives_its_form_on_the_wire(size, seed):
         built = bench.build(grown(random.Random(seed), size))
     finally:
         bench.app.close()
-    assert node_of(mapping_of(built.node)) == built.node
+    assert expression_of(mapping_of(built.node)) == built.node

@@ -232,7 +232,7 @@ def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tupl
     # Only error callbacks that are given as signatures are checked here. A bare workflow node, which has no attribute
     # `node`, belongs to a workflow that its sender has already checked.
     if call.errbacks:
-        check_errbacks(app, (getattr(errback, "node", None) for errback in call.errbacks))
+        check_errbacks(app, (getattr(errback, "expression", None) for errback in call.errbacks))
 
     is_map = call.task in MAP_TASKS
     inspects_arguments = resolved.models is not None or resolved.check_positions

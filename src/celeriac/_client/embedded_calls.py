@@ -27,7 +27,7 @@ from celeriac._core.model.calls.dumped import PassedResult
 from celeriac._core.model.errors import EncodeError
 from celeriac._core.model.marks.durable import NOTIFY_TASK
 from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK, MAP_TASKS
-from celeriac._core.model.workflows.canvas import NODES, Chord, Group, Leaf, Node, parts_of
+from celeriac._core.model.workflows.canvas import EXPRESSIONS, Chord, Expression, Group, Leaf, parts_of
 from celeriac._core.wire.arguments import TaskModels
 from celeriac._core.wire.serialization.models import holds_model
 from celeriac._core.wire.serialization.serializers import is_pickle, serializer_named
@@ -40,7 +40,7 @@ _RELAYS = (NOTIFY_TASK, ACCUMULATE_TASK)
 _ARRAYS = (list, tuple)
 
 
-def dump_workflow(app: AppLike, workflow: Node) -> Node:
+def dump_workflow(app: AppLike, workflow: Expression) -> Expression:
     """Return a workflow with the arguments of its later steps dumped. Raises EncodeError if one would not arrive equal."""
     if not _needs_preparing(app, (workflow,)):
         return workflow
@@ -109,17 +109,17 @@ def _may_shift_keys(app: AppLike, name: str) -> bool:
     return task is not None and task._celeriac.hides_signature and bool(task._celeriac.policy.key_arguments)
 
 
-def _needs_preparing(app: AppLike, nodes: Sequence[Any]) -> bool:
+def _needs_preparing(app: AppLike, expressions: Sequence[Any]) -> bool:
     """Return whether a task in these workflows may have arguments to dump or to check."""
     names = set()
-    pending = [*nodes]
+    pending = [*expressions]
     # The list grows during the loop, which therefore also visits the parts and callbacks of each node.
-    for node in pending:
-        if isinstance(node, Leaf):
-            names.add(node.task)
-            pending += node.links + node.errlinks
-        elif isinstance(node, NODES):
-            pending += parts_of(node)
+    for expression in pending:
+        if isinstance(expression, Leaf):
+            names.add(expression.task)
+            pending += expression.links + expression.errlinks
+        elif isinstance(expression, EXPRESSIONS):
+            pending += parts_of(expression)
     return any(name in MAP_TASKS or _models_of(app, name) or _may_shift_keys(app, name) for name in names)
 
 
@@ -128,15 +128,15 @@ def _with_dumped_links(app: AppLike, call: Call) -> Call:
 
     A callback that is a plain mapping comes from a message, so it has been dumped already and is left as it is.
     """
-    callbacks = [getattr(link, "node", link) for link in call.callbacks or ()]
-    errbacks = [getattr(link, "node", link) for link in call.errbacks or ()]
+    callbacks = [getattr(link, "expression", link) for link in call.callbacks or ()]
+    errbacks = [getattr(link, "expression", link) for link in call.errbacks or ()]
     if not _needs_preparing(app, callbacks + errbacks):
         return call
     embedded = _Embedded(app, call.serializer)
     return replace(
         call,
-        callbacks=[embedded.dump(link) if isinstance(link, NODES) else link for link in callbacks] or None,
-        errbacks=[embedded.dump_errback(link) if isinstance(link, NODES) else link for link in errbacks] or None,
+        callbacks=[embedded.dump(link) if isinstance(link, EXPRESSIONS) else link for link in callbacks] or None,
+        errbacks=[embedded.dump_errback(link) if isinstance(link, EXPRESSIONS) else link for link in errbacks] or None,
     )
 
 
@@ -147,26 +147,30 @@ class _Embedded:
         self._app = app
         self._carrier = carrier
 
-    def dump(self, node: Node, *, follows: bool = True) -> Node:
+    def dump(self, expression: Expression, *, follows: bool = True) -> Expression:
         """Return a node with the arguments of its later tasks dumped.
 
         `follows` says whether the node itself is sent later, with a result before its arguments. If not, the arguments
         of its first tasks are left for their own sending to dump.
         """
-        if isinstance(node, Leaf):
-            return self._with_links(self._dump_leaf(node, leading=1) if follows else node)
-        if isinstance(node, Group):
-            return replace(node, members=tuple(self.dump(member, follows=follows) for member in node.members))
-        if isinstance(node, Chord):
-            return replace(node, header=self.dump(node.header, follows=follows), body=self.dump(node.body))
-        steps = (self.dump(step, follows=follows or index > 0) for index, step in enumerate(node.steps))
-        return replace(node, steps=tuple(steps))
+        if isinstance(expression, Leaf):
+            return self._with_links(self._dump_leaf(expression, leading=1) if follows else expression)
+        if isinstance(expression, Group):
+            return replace(
+                expression, members=tuple(self.dump(member, follows=follows) for member in expression.members)
+            )
+        if isinstance(expression, Chord):
+            return replace(
+                expression, header=self.dump(expression.header, follows=follows), body=self.dump(expression.body)
+            )
+        steps = (self.dump(step, follows=follows or index > 0) for index, step in enumerate(expression.steps))
+        return replace(expression, steps=tuple(steps))
 
-    def dump_errback(self, node: Node) -> Node:
-        task = self._app.tasks.get(node.task) if isinstance(node, Leaf) else None
-        if isinstance(node, Leaf) and task is not None and task._celeriac.takes_errors(node):
-            return self._with_links(self._dump_leaf(node, leading=_ERROR_ARGUMENTS))
-        return self.dump(node)
+    def dump_errback(self, expression: Expression) -> Expression:
+        task = self._app.tasks.get(expression.task) if isinstance(expression, Leaf) else None
+        if isinstance(expression, Leaf) and task is not None and task._celeriac.takes_errors(expression):
+            return self._with_links(self._dump_leaf(expression, leading=_ERROR_ARGUMENTS))
+        return self.dump(expression)
 
     def _with_links(self, leaf: Leaf) -> Leaf:
         if not (leaf.links or leaf.errlinks):

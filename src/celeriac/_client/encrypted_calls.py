@@ -11,9 +11,9 @@ from celeriac._core.model.calls.call import Call
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 from celeriac._core.model.runs.context import Run
-from celeriac._core.model.workflows.canvas import NODES, Leaf, Node, apply_partial, parts_of
+from celeriac._core.model.workflows.canvas import EXPRESSIONS, Expression, Leaf, apply_partial, parts_of
 from celeriac._core.wire.serialization.encryption import ENCRYPTED
-from celeriac._core.wire.signatures import node_of
+from celeriac._core.wire.signatures import expression_of
 from celeriac._settings import Settings
 
 
@@ -23,19 +23,19 @@ def is_encrypted_run(run: Run | None) -> bool:
     return fields is not None and fields.content_type == ENCRYPTED
 
 
-def has_encrypted_task(app: AppLike, nodes: Iterable[Node]) -> bool:
+def has_encrypted_task(app: AppLike, expressions: Iterable[Expression]) -> bool:
     """Return whether any task of these workflows is encrypted, including callbacks and the task of a map."""
-    pending = list(nodes) if app.conf.derived(_may_encrypt) else []
+    pending = list(expressions) if app.conf.derived(_may_encrypt) else []
     # The list grows during the loop, which therefore also visits the parts of each node.
-    for node in pending:
-        name = node.options.get("serializer")
-        if isinstance(node, Leaf):
-            name = name or resolve_options_by_name(app, node.task).serializer.name
-            pending += (*node.links, *node.errlinks)
-            if node.task in MAP_TASKS and node.kwargs.get("task"):
-                pending.append(_as_node(node.kwargs["task"]))
+    for expression in pending:
+        name = expression.options.get("serializer")
+        if isinstance(expression, Leaf):
+            name = name or resolve_options_by_name(app, expression.task).serializer.name
+            pending += (*expression.links, *expression.errlinks)
+            if expression.task in MAP_TASKS and expression.kwargs.get("task"):
+                pending.append(_as_expression(expression.kwargs["task"]))
         else:
-            pending += parts_of(node)
+            pending += parts_of(expression)
 
         if name in {"encrypted", ENCRYPTED}:
             return True
@@ -47,16 +47,16 @@ def embeds_encrypted(app: AppLike, call: Call) -> bool:
     if call.serializer == "encrypted" or not app.conf.derived(_may_encrypt):
         return False
     inner = (call.kwargs["task"],) if call.task in MAP_TASKS and call.kwargs.get("task") else ()
-    nodes = [*map(_as_node, (*inner, *(call.callbacks or ()), *(call.errbacks or ())))]
+    expressions = [*map(_as_expression, (*inner, *(call.callbacks or ()), *(call.errbacks or ())))]
     for step in call.chain or ():
         with suppress(DecodeError):  # a malformed step is reported when its turn comes
-            nodes.append(_as_node(step))
-    return has_encrypted_task(app, nodes)
+            expressions.append(_as_expression(step))
+    return has_encrypted_task(app, expressions)
 
 
-def as_encrypted(node: Node) -> Node:
+def as_encrypted(expression: Expression) -> Expression:
     """Return a workflow whose first messages are encrypted. Workers then encrypt the others."""
-    return apply_partial(node, options={"serializer": "encrypted"})
+    return apply_partial(expression, options={"serializer": "encrypted"})
 
 
 def _may_encrypt(conf: Settings) -> bool:
@@ -64,6 +64,6 @@ def _may_encrypt(conf: Settings) -> bool:
     return bool(conf["encryption_keys"]) or "encrypted" in conf["accept_content"]
 
 
-def _as_node(signature: object) -> Node:
-    node = getattr(signature, "node", signature)
-    return node if isinstance(node, NODES) else node_of(node)
+def _as_expression(signature: object) -> Expression:
+    expression = getattr(signature, "expression", signature)
+    return expression if isinstance(expression, EXPRESSIONS) else expression_of(expression)

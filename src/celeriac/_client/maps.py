@@ -24,9 +24,9 @@ from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.model.advice.tolerance import follows_celery, warn_no_effect
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS, ServedTask
-from celeriac._core.model.workflows.canvas import Leaf, Node, apply_partial, parts_of
+from celeriac._core.model.workflows.canvas import Expression, Leaf, apply_partial, parts_of
 from celeriac._core.rules.options import ADDRESS, override_route
-from celeriac._core.wire.signatures import node_of
+from celeriac._core.wire.signatures import expression_of
 
 _ADDRESS = ADDRESS | {"exchange_type"}
 ROUTE_OPTIONS = _ADDRESS | {"priority"}
@@ -40,20 +40,20 @@ def expands(task: TaskLike) -> bool:
     return bool(options_needing_message(task)) and task.app._celeriac.result_consumer.has_chord_store()
 
 
-def check_maps(app: AppLike, workflow: Node) -> None:
+def check_maps(app: AppLike, workflow: Expression) -> None:
     """Raise ImproperlyConfigured if a map in a workflow has to be expanded, and no store can collect its results."""
     if app._celeriac.result_consumer.has_chord_store() or app.conf["task_always_eager"]:
         return
 
     # The list grows during the loop, which therefore also visits the parts and callbacks of each node.
-    nodes = [workflow]
-    for node in nodes:
-        if not isinstance(node, Leaf):
-            nodes += parts_of(node)
+    expressions = [workflow]
+    for expression in expressions:
+        if not isinstance(expression, Leaf):
+            expressions += parts_of(expression)
             continue
-        nodes += node.links + node.errlinks
+        expressions += expression.links + expression.errlinks
 
-        task = app.tasks.get(mapped_name(node.kwargs)) if node.task in MAP_TASKS else None
+        task = app.tasks.get(mapped_name(expression.kwargs)) if expression.task in MAP_TASKS else None
         if task is not None and (names := native_options(task)):
             raise ImproperlyConfigured(
                 f"{task.name} has {', '.join(names)}, so each item of a map, starmap or chunk becomes a call; set "
@@ -162,7 +162,7 @@ def _with_route(
 
 def calls_of_map(map_name: str, kwargs: Mapping[str, Any]) -> list[Leaf]:
     """Return the call for each item in the message of a map. Raises DecodeError if its task is not a signature."""
-    task = node_of(kwargs.get("task"))
+    task = expression_of(kwargs.get("task"))
     items = kwargs.get("it")
     if not isinstance(items, _ARRAYS):
         return []

@@ -19,7 +19,7 @@ from typing import Any
 from celeriac._client.protocols import AppLike
 from celeriac._client.resolved import ResolvedOptions
 from celeriac._core.model.runs.context import Context
-from celeriac._core.model.workflows.canvas import NODES
+from celeriac._core.model.workflows.canvas import EXPRESSIONS
 from celeriac._core.rules.options import LINK_OPTIONS, UNSET_DELIVERY, override_route
 
 OWN_HEADER_PREFIX = "celeriac_"
@@ -41,7 +41,7 @@ def copy_as_signatures(app: AppLike, value: Any) -> Any:
     """Return a node or a signature, or a list of them, as signatures that a hook may change."""
     if isinstance(value, (list, tuple)):
         return [copy_as_signatures(app, item) for item in value]
-    return app._celeriac.signature_of_node(value) if isinstance(value, NODES) else copy(value)
+    return app._celeriac.signature_of_expression(value) if isinstance(value, EXPRESSIONS) else copy(value)
 
 
 def with_declared_options(resolved: ResolvedOptions, options: Mapping[str, Any]) -> dict[str, Any]:

@@ -30,7 +30,7 @@ from celeriac._core.model.runs.run import Runnable, RunnableInternals
 from celeriac._core.model.runs.streams import StreamEvent
 from celeriac._core.model.times.clock import AppClock
 from celeriac._core.model.times.logical_clock import LogicalClock
-from celeriac._core.model.workflows.canvas import Node
+from celeriac._core.model.workflows.canvas import Expression
 from celeriac._core.rules.argument_names import ArgumentNames
 from celeriac._core.rules.route import Router
 from celeriac._core.wire.arguments import TaskModels
@@ -251,7 +251,7 @@ class AppInternalsLike(Protocol):
         """Whether the app's tasks are written for Celery."""
         ...
 
-    def signature_of_node(self, node: Node) -> Mapping[str, Any]:
+    def signature_of_expression(self, node: Expression) -> Mapping[str, Any]:
         """Return the signature of a workflow node."""
         ...
 

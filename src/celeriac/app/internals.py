@@ -47,7 +47,7 @@ from celeriac._core.model.message import Message, PeekedMessage, Record
 from celeriac._core.model.ports import Backend, Broker, StateBackend
 from celeriac._core.model.stores.blobs import BLOB
 from celeriac._core.model.times.clock import AppClock, CallerClock
-from celeriac._core.model.workflows.canvas import Node
+from celeriac._core.model.workflows.canvas import Expression
 from celeriac._core.rules.route import Router
 from celeriac._core.runtime.signals import import_modules
 from celeriac._core.wire.records import ResultMeta, decode_record
@@ -265,7 +265,7 @@ class AppInternals:
         if self.periodic_tasks and not self.periodic_tasks.keys() <= self.app.conf["beat_schedule"].keys():
             self.app.conf["beat_schedule"] = {**self.periodic_tasks, **self.app.conf["beat_schedule"]}
 
-    def signature_of_node(self, node: Node) -> Signature[Any]:
+    def signature_of_expression(self, node: Expression) -> Signature[Any]:
         """Return the signature of a workflow node, for the code that passes a call to a hook."""
         return Signature.of(node, self.app)
 

@@ -305,13 +305,13 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """
         if type(self).signature is not _DEFAULT_SIGNATURE:
             return self.signature(args, kwargs)
-        return Signature.wrap_node(Leaf(self.name, args, kwargs), self.app)
+        return Signature.wrap_expression(Leaf(self.name, args, kwargs), self.app)
 
     def si(self, *args: P.args, **kwargs: P.kwargs) -> Signature[R]:
         """Create an immutable signature, which ignores the previous result and any arguments given later."""
         if type(self).signature is not _DEFAULT_SIGNATURE:
             return self.signature(args, kwargs, immutable=True)
-        return Signature.wrap_node(Leaf(self.name, args, kwargs, immutable=True), self.app)
+        return Signature.wrap_expression(Leaf(self.name, args, kwargs, immutable=True), self.app)
 
     def signature(
         self,

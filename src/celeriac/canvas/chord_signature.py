@@ -1,9 +1,9 @@
 """The `chord` primitive: parallel tasks followed by one task that receives all their results.
 
-A signature keeps its contents in `stored_node`, an immutable tree of *nodes* (unrelated to the node of a worker). Its
+A signature keeps its contents in `stored_expression`, an immutable tree of *nodes* (unrelated to the node of a worker). Its
 `linked_sources` are the signatures that it was built from, whose later changes still apply to it.
 
-A chord is *lazy* if its header was given as an iterator. It then has no `stored_node` at first, so that `apply_async`
+A chord is *lazy* if its header was given as an iterator. It then has no `stored_expression` at first, so that `apply_async`
 can send the members while they are generated. Any other use of the node goes through `chord.__getattr__`, which reads
 the whole iterator and makes the chord an ordinary one.
 """
@@ -22,9 +22,9 @@ from celeriac._client.producer import current_batch
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.model.calls.call_options import CallOptions
 from celeriac._core.model.runs.context import is_in_dry_run
-from celeriac._core.model.workflows.canvas import NODES, Chain, Chord, Group, Node, apply_partial, is_empty
+from celeriac._core.model.workflows.canvas import EXPRESSIONS, Chain, Chord, Expression, Group, apply_partial, is_empty
 from celeriac._core.rules.workflow.changes import count_tasks
-from celeriac.canvas.mapping import as_node, signature_if_task
+from celeriac.canvas.mapping import as_expression, signature_if_task
 from celeriac.canvas.primitives import collect_parts, group
 from celeriac.canvas.shared_chords import shared_form
 from celeriac.canvas.signature import Signature, find_app
@@ -39,7 +39,7 @@ R = TypeVar("R")
 R2 = TypeVar("R2")
 
 
-class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
+class chord(Signature[R], expression=Chord):  # noqa: N801 - Celery's public name
     """A group of parallel tasks (the header) followed by one task (the body) that receives their results.
 
     ``chord(header)(body)`` sends the chord. ``chord(header, body)`` and ``group(...) | body`` create it as a signature.
@@ -61,7 +61,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     __slots__ = ("_lazy",)
 
     _lazy: tuple[chord[Any], HeaderSource] | None
-    """While `stored_node` is unset: the chord without its members, and the iterator that yields them."""
+    """While `stored_expression` is unset: the chord without its members, and the iterator that yields them."""
 
     @overload
     def __init__(self: chord[R2], header: Any, body: Signature[R2], **options: Any) -> None: ...
@@ -79,11 +79,11 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         if is_lazy and parts:
             self._lazy = (chord((), body, app=self._app, **options), HeaderSource(itertools.chain(parts, header)))
             return
-        members = tuple(map(as_node, parts))
-        body_node = Chain() if body is None else as_node(body)
-        self.stored_node = apply_partial(Chord(build_header_group(members), body_node), options=options)
+        members = tuple(map(as_expression, parts))
+        body_expression = Chain() if body is None else as_expression(body)
+        self.stored_expression = apply_partial(Chord(build_header_group(members), body_expression), options=options)
         # Celery copies the members of a header, so they are marked as `copied`. It does not copy the body.
-        self.linked_sources = sources_of((*parts, body), (*members, body_node), copied=range(len(parts)))
+        self.linked_sources = sources_of((*parts, body), (*members, body_expression), copied=range(len(parts)))
 
     if not TYPE_CHECKING:  # a type checker would accept every attribute
 
@@ -91,15 +91,15 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
             """Read the rest of a generated header when anything other than sending needs the node."""
             if name == "_lazy":
                 return None
-            if name != "stored_node" or self._lazy is None:
+            if name != "stored_expression" or self._lazy is None:
                 return object.__getattribute__(self, name)
             headless, members = self._lazy
             header = build_header_group(members)
-            self.stored_node = replace(headless.node, header=header)
+            self.stored_expression = replace(headless.expression, header=header)
             # The position of a source is the number of tasks before it, and the body now comes after the members.
             self.linked_sources = [replace(body, position=count_tasks(header)) for body in headless.linked_sources]
             self._lazy = None
-            return self.stored_node
+            return self.stored_expression
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:
@@ -109,7 +109,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     @property
     def id(self) -> str | None:
         """The id of the body, or None if the chord has neither been frozen nor given an id."""
-        return self.node.options.get("task_id") or Signature.of(_chord_of(self).body).id
+        return self.expression.options.get("task_id") or Signature.of(_chord_of(self).body).id
 
     @property
     def header(self) -> group[Any]:
@@ -122,7 +122,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     def body(self) -> Signature[R] | None:
         """The body, or None if it has not been set."""
         _, body = self.parts()
-        return None if is_empty(body.node) else body
+        return None if is_empty(body.expression) else body
 
     @overload
     def __call__(self, body: Signature[R2], **options: Any) -> AsyncResult[R2]: ...
@@ -132,13 +132,15 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         """Send the chord, using `body` if it is given. See `apply_async` for the options, result and errors."""
         if body is None:
             return self.apply_async(**options)
-        node = _chord_of(self if self._lazy is None else self._lazy[0])
-        chosen = self._copy_with_node(Chord(node.header, as_node(signature_if_task(body)), node.options))
+        expression = _chord_of(self if self._lazy is None else self._lazy[0])
+        chosen = self._copy_with_expression(
+            Chord(expression.header, as_expression(signature_if_task(body)), expression.options)
+        )
         if self._lazy is not None:
             _, source = self._lazy
-            # The copy is lazy too. Without `stored_node`, `__getattr__` reads the header if anything needs the node.
+            # The copy is lazy too. Without `stored_expression`, `__getattr__` reads the header if anything needs the node.
             chosen._lazy = (copy(chosen), source)  # noqa: SLF001 - same class
-            del chosen.stored_node
+            del chosen.stored_expression
         return chosen.apply_async(**options)
 
     def apply_async(
@@ -192,11 +194,13 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
 
 
 def _chord_of(signature: chord[Any]) -> Chord:
-    assert isinstance(signature.node, Chord)
-    return signature.node
+    assert isinstance(signature.expression, Chord)
+    return signature.expression
 
 
 def build_header_group(parts: Iterable[Any]) -> Group:
     """Return the header members as a group. A single member that is a group is returned unchanged."""
-    members: tuple[Node, ...] = tuple(part if isinstance(part, NODES) else as_node(part) for part in parts)
+    members: tuple[Expression, ...] = tuple(
+        part if isinstance(part, EXPRESSIONS) else as_expression(part) for part in parts
+    )
     return members[0] if len(members) == 1 and isinstance(members[0], Group) else Group(members)

@@ -14,13 +14,13 @@ from celeriac._client.protocols import TaskLike
 from celeriac._core.model.calls.call import Call, RequestFields
 from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK
 from celeriac._core.model.message import strip_broker_headers
-from celeriac._core.model.workflows.canvas import Chord, Group, Leaf, Node, apply_partial
+from celeriac._core.model.workflows.canvas import Chord, Expression, Group, Leaf, apply_partial
 from celeriac._core.rules.options import override_route
 from celeriac._core.rules.prepare import prepare
 from celeriac._core.wire.serialization.serializers import by_content_type
 
 
-def expand_map(map_task: TaskLike, fields: RequestFields, call: Node, items: Iterable[Iterable[Any]]) -> Chord:
+def expand_map(map_task: TaskLike, fields: RequestFields, call: Expression, items: Iterable[Iterable[Any]]) -> Chord:
     """Return a chord with a member for each item, whose result is the list of their results.
 
     Args:

@@ -26,12 +26,12 @@ def signature(varies: Any, *args: Any, **kwargs: Any) -> Signature[Any]:
     app: AppLike | None = kwargs.pop("app", None)
     if isinstance(varies, Signature):
         copy = varies.clone(*args, **kwargs)
-        return copy if app is None else copy.wrap_node(copy.node, app)
+        return copy if app is None else copy.wrap_expression(copy.expression, app)
     if isinstance(varies, Mapping):
         made: Signature[Any] = Signature.from_dict(varies, app)
         return made.clone(*args, **kwargs) if args or kwargs else made
     made = Signature(varies, *args, **kwargs)
-    return made if app is None else Signature.of(made.node, app)
+    return made if app is None else Signature.of(made.expression, app)
 
 
 subtask = signature

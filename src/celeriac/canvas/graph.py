@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from celeriac._core.model.workflows.canvas import Chain, Chord, Leaf, Node, parts_of
+from celeriac._core.model.workflows.canvas import Chain, Chord, Expression, Leaf, parts_of
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.utils.graph import Arrow, Drawing
 
 
-def draw_workflow(node: Node) -> Drawing:
+def draw_workflow(node: Expression) -> Drawing:
     """Return a drawing with a box for each task and an arrow from each task that it waits for."""
     builder = _GraphBuilder()
     builder.draw(node, [])
@@ -21,7 +21,7 @@ class _GraphBuilder:
         self.boxes: list[str] = []
         self.arrows: list[Arrow] = []
 
-    def draw(self, node: Node, before: Sequence[int], label: str = "") -> list[int]:
+    def draw(self, node: Expression, before: Sequence[int], label: str = "") -> list[int]:
         """Add the node after the boxes in `before`, and return the numbers of its last boxes."""
         if isinstance(node, Leaf):
             number = len(self.boxes)

@@ -4,7 +4,7 @@ In Celery a signature is a plain dictionary with the keys ``task``, ``args``, ``
 and ``immutable``, and programs change it in place, as in ``sig.options["queue"] = "slow"``. Here a signature holds an
 immutable *node* instead: a `Leaf` for a single task, or a chain, group or chord of further nodes.
 
-`NodeMapping` therefore computes the values from the node when they are read, and builds a new node when one is set. The
+`ExpressionMapping` therefore computes the values from the node when they are read, and builds a new node when one is set. The
 nested dictionaries and lists that it returns are copies that pass their changes back (`ObservedDict`, `ObservedList`).
 """
 
@@ -16,11 +16,11 @@ from typing import Any, ClassVar, NoReturn, Protocol, TypeVar, cast
 
 from celeriac._client.options import TaskOptions
 from celeriac._core.model.errors import DecodeError
-from celeriac._core.model.workflows.canvas import Group, Leaf, Node, as_signatures
-from celeriac._core.wire.signatures import KEYS, mapping_of, node_of
-from celeriac.canvas.sources import LinkedNode, add_source, rearrange, revisions
+from celeriac._core.model.workflows.canvas import Expression, Group, Leaf, as_signatures
+from celeriac._core.wire.signatures import KEYS, expression_of, mapping_of
+from celeriac.canvas.sources import LinkedExpression, add_source, rearrange, revisions
 
-M = TypeVar("M", bound="NodeMapping")
+M = TypeVar("M", bound="ExpressionMapping")
 
 _CALLBACK_OPTIONS = ("link", "link_error")
 _DICT_REMOVALS = ("__delitem__", "clear", "pop", "popitem")
@@ -81,7 +81,7 @@ class ObservedDict(dict[str, Any]):
 
     __slots__ = ("_key", "_signature")
 
-    def __init__(self, signature: NodeMapping, key: str) -> None:
+    def __init__(self, signature: ExpressionMapping, key: str) -> None:
         self._signature = signature
         self._key = key
         super().__init__(self._current())
@@ -154,7 +154,7 @@ class ObservedDict(dict[str, Any]):
     def _holds_signatures(self, name: object) -> bool:
         if self._key == "options":
             return name in _CALLBACK_OPTIONS
-        return name == "tasks" and not isinstance(self._signature.node, Leaf)
+        return name == "tasks" and not isinstance(self._signature.expression, Leaf)
 
 
 # Each method that changes a list or removes from a dictionary is replaced by one that also changes the signature.
@@ -177,7 +177,7 @@ class _EncoderGuard:
 _ENCODER_GUARD = _EncoderGuard()
 
 
-class NodeMapping(LinkedNode):
+class ExpressionMapping(LinkedExpression):
     """A dictionary view of a workflow node, in its serialized form.
 
     The six keys are fixed. Setting a value updates the node: ``sig["args"] = (1, 2)``, ``sig.options["queue"] =
@@ -197,7 +197,7 @@ class NodeMapping(LinkedNode):
         made.container = None
         made.linked_sources = ()
         made.is_source = False
-        made.node_revision = revisions.latest
+        made.expression_revision = revisions.latest
         return made
 
     # writing
@@ -205,12 +205,12 @@ class NodeMapping(LinkedNode):
     def __setitem__(self, key: str, value: Any) -> None:
         if key not in KEYS:
             raise KeyError(f"{key!r} is not a signature key; the keys are {', '.join(KEYS)}")
-        node = as_node({**mapping_of(self.node), key: value})
+        expression = as_expression({**mapping_of(self.expression), key: value})
         # The kwargs of a chain, group or chord hold its tasks, so tasks may have been added, removed or moved.
-        if key == "kwargs" and not isinstance(node, Leaf):
-            rearrange(self, node)
+        if key == "kwargs" and not isinstance(expression, Leaf):
+            rearrange(self, expression)
         else:
-            self.set_node(node)
+            self.set_expression(expression)
         if key == "options" and isinstance(value, Mapping):
             self._follow_callbacks(value)
 
@@ -220,11 +220,11 @@ class NodeMapping(LinkedNode):
         A group is the exception. As in Celery, it keeps copies of its callbacks.
         """
         for name in _CALLBACK_OPTIONS:
-            if name in options and not isinstance(self.node, Group):
+            if name in options and not isinstance(self.expression, Group):
                 for callback in as_signatures(options[name]):
                     add_source(self, callback, callback_option=name)
 
-    def _held_signatures(self, name: str) -> Iterable[NodeMapping]:
+    def _held_signatures(self, name: str) -> Iterable[ExpressionMapping]:
         """Return the entries of the list ``tasks``, ``link`` or ``link_error``. Changing one changes this signature."""
         raise NotImplementedError
 
@@ -246,7 +246,7 @@ class NodeMapping(LinkedNode):
 
     def __json__(self) -> dict[str, Any]:
         """Return the serialized form, made of plain dictionaries and lists."""
-        mapping = mapping_of(self.node)
+        mapping = mapping_of(self.expression)
         return {**mapping, "subtask_type": self.kind} if self.kind else mapping
 
     def __getitem__(self, key: str) -> Any:
@@ -333,7 +333,7 @@ class NodeMapping(LinkedNode):
     @property
     def immutable(self) -> bool:
         """Whether the signature ignores the result of the previous task."""
-        return self.node.immutable
+        return self.expression.immutable
 
     @immutable.setter
     def immutable(self, immutable: bool) -> None:
@@ -342,33 +342,33 @@ class NodeMapping(LinkedNode):
     @property
     def id(self) -> str | None:
         """The task id, or None if the signature has neither been frozen nor given an id."""
-        return self.node.options.get("task_id")
+        return self.expression.options.get("task_id")
 
     @property
     def parent_id(self) -> str | None:
         """The id of the parent task, if it was set."""
-        return self.node.options.get("parent_id")
+        return self.expression.options.get("parent_id")
 
     @property
     def root_id(self) -> str | None:
         """The id of the first task of the workflow, if it was set."""
-        return self.node.options.get("root_id")
+        return self.expression.options.get("root_id")
 
 
-REPAIR_HOOKS: list[Callable[[Any, TypeError], Node]] = []
+REPAIR_HOOKS: list[Callable[[Any, TypeError], Expression]] = []
 """The function that returns a node for an invalid signature, if the ``celery`` compatibility package is imported."""
 
 
-def as_node(signature: object) -> Node:
+def as_expression(signature: object) -> Expression:
     """Return the node of a signature or of its dictionary form.
 
     Raises:
         TypeError: The value is not a signature.
     """
-    if isinstance(signature, NodeMapping):
-        return signature.node
+    if isinstance(signature, ExpressionMapping):
+        return signature.expression
     try:
-        return node_of(signature)
+        return expression_of(signature)
     except DecodeError as exc:
         error = TypeError(f"not a signature: {exc}; create one with task.s()")
     if not REPAIR_HOOKS:
@@ -379,7 +379,7 @@ def as_node(signature: object) -> Node:
 class _MakesSignatures(Protocol):
     """A task, as `signature_if_task` uses it."""
 
-    def s(self) -> NodeMapping:
+    def s(self) -> ExpressionMapping:
         """Create a signature without arguments."""
         ...
 

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.workflows.canvas import Node
+from celeriac._core.model.workflows.canvas import Expression
 from celeriac._core.wire.signatures import chunked, mapped
-from celeriac.canvas.mapping import as_node
+from celeriac.canvas.mapping import as_expression
 from celeriac.canvas.primitives import group
 from celeriac.canvas.signature import Signature, TypedTask, find_app
 from celeriac.result import GroupResult
@@ -27,7 +27,7 @@ class _Mapped(Signature[list[R]]):
         self, task: TypedTask[R] | Signature[R] | Mapping[str, Any], it: Iterable[Any], **options: Any
     ) -> None:
         self._app: AppLike | None = options.pop("app", None) or _app_of(task)
-        self.stored_node = mapped(_node_of(task), it, starred=self._starred, options=options)
+        self.stored_expression = mapped(_expression_of(task), it, starred=self._starred, options=options)
 
     def __repr__(self) -> str:
         mapping = self.kwargs
@@ -35,7 +35,7 @@ class _Mapped(Signature[list[R]]):
         return f"{name}.{'starmap' if self._starred else 'map'}({mapping.get('it')!r})"
 
 
-class xmap(_Mapped[R], node="celery.map"):  # noqa: N801 - Celery's public name
+class xmap(_Mapped[R], expression="celery.map"):  # noqa: N801 - Celery's public name
     """A signature that calls a task with each item in turn, in a single message: ``add.map([1, 2])``.
 
     Its result is the list of return values. If one call fails, the whole signature fails. If the task has limits, a lane,
@@ -50,7 +50,7 @@ class xmap(_Mapped[R], node="celery.map"):  # noqa: N801 - Celery's public name
     __slots__ = ()
 
 
-class xstarmap(_Mapped[R], node="celery.starmap"):  # noqa: N801 - Celery's public name
+class xstarmap(_Mapped[R], expression="celery.starmap"):  # noqa: N801 - Celery's public name
     """A variant of `xmap` that unpacks each item into positional arguments: ``add.starmap([(1, 2), (3, 4)])``."""
 
     __slots__ = ()
@@ -81,11 +81,11 @@ class chunks(group[list[R]]):  # noqa: N801 - Celery's public name
         if n < 1:
             raise ValueError(f"chunks needs a chunk size of 1 or more, got n={n}")
         self._app: AppLike | None = options.pop("app", None) or _app_of(task)
-        self.stored_node = chunked(_node_of(task), it, n, options)
+        self.stored_expression = chunked(_expression_of(task), it, n, options)
 
     def group(self) -> group[list[R]]:
         """Return the chunks as a plain `group`."""
-        made = Signature.of(self.node, self._app)
+        made = Signature.of(self.expression, self._app)
         assert isinstance(made, group)
         return made
 
@@ -97,8 +97,8 @@ class chunks(group[list[R]]):  # noqa: N801 - Celery's public name
         return cls(task, it, n, app=app)()
 
 
-def _node_of(task: TypedTask[Any] | Mapping[str, Any]) -> Node:
-    return as_node(task if isinstance(task, Mapping) else task.s())
+def _expression_of(task: TypedTask[Any] | Mapping[str, Any]) -> Expression:
+    return as_expression(task if isinstance(task, Mapping) else task.s())
 
 
 def _app_of(task: TypedTask[Any] | Mapping[str, Any]) -> AppLike | None:

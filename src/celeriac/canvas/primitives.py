@@ -1,6 +1,6 @@
 """The `chain` and `group` primitives, which are composed of other signatures.
 
-A signature keeps its contents in `stored_node`, an immutable tree of *nodes* (unrelated to the node of a worker).
+A signature keeps its contents in `stored_expression`, an immutable tree of *nodes* (unrelated to the node of a worker).
 
 A program may change a signature after it has put it into a workflow. In Celery, that changes the workflow too, unless
 Celery has copied the signature. To behave in the same way, a workflow remembers the signatures that Celery would not
@@ -21,11 +21,11 @@ from msgspec.structs import replace
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.unawaited import logged_unless_awaited
 from celeriac._core.model.calls.call_options import CallOptions
-from celeriac._core.model.workflows.canvas import Chain, Group, Node, apply_partial
+from celeriac._core.model.workflows.canvas import Chain, Expression, Group, apply_partial
 from celeriac._core.rules.workflow.build import new_chain
 from celeriac._core.rules.workflow.changes import count_tasks
-from celeriac.canvas.mapping import as_node, signature_if_task
-from celeriac.canvas.sending import aapply_node, apply_node, send_node
+from celeriac.canvas.mapping import as_expression, signature_if_task
+from celeriac.canvas.sending import aapply_expression, apply_expression, send_expression
 from celeriac.canvas.signature import Signature, find_app
 from celeriac.canvas.sources import LinkedSource, sources_of
 from celeriac.result import AsyncResult, GroupResult
@@ -37,7 +37,7 @@ R = TypeVar("R")
 R2 = TypeVar("R2")
 
 
-class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
+class chain(Signature[R], expression=Chain):  # noqa: N801 - Celery's public name
     """A sequence of tasks that run one after the other: ``chain(a, b, c)`` or ``a | b | c``.
 
     Each task receives the result of the previous one as its first argument, unless its signature is immutable. Nested
@@ -76,11 +76,11 @@ class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
     def __init__(self: chain[Any], *tasks: Any, **options: Any) -> None: ...
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # covers every self type
         parts = collect_parts(tasks)
-        nodes = [*map(as_node, parts)]
-        self.linked_sources = sources_of(parts, nodes) if options else _sources_of_steps(parts, nodes)
+        expressions = [*map(as_expression, parts)]
+        self.linked_sources = sources_of(parts, expressions) if options else _sources_of_steps(parts, expressions)
         self._app: AppLike | None = options.pop("app", None) or find_app(parts)
-        node = new_chain(nodes)
-        self.stored_node = apply_partial(node, options=options) if options else node
+        expression = new_chain(expressions)
+        self.stored_expression = apply_partial(expression, options=options) if options else expression
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:
@@ -91,7 +91,7 @@ class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
     def id(self) -> str | None:
         """The id of the last step, or None if the chain has neither been frozen nor given an id."""
         steps = self._steps()
-        return self.node.options.get("task_id") or (Signature.of(steps[-1]).id if steps else None)
+        return self.expression.options.get("task_id") or (Signature.of(steps[-1]).id if steps else None)
 
     def unchain_tasks(self) -> list[Signature[Any]]:
         """Return the steps as independent signatures."""
@@ -107,9 +107,9 @@ class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
         """Send the chain. This is an alias of `apply_async`."""
         return self.apply_async(args, kwargs, **options)
 
-    def _steps(self) -> tuple[Node, ...]:
-        assert isinstance(self.node, Chain)
-        return self.node.steps
+    def _steps(self) -> tuple[Expression, ...]:
+        assert isinstance(self.expression, Chain)
+        return self.expression.steps
 
     def __repr__(self) -> str:
         try:
@@ -118,7 +118,7 @@ class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
             return "chain(...)"
 
 
-class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public name
+class group(Signature[list[R]], expression=Group):  # noqa: N801 - Celery's public name
     """A set of tasks that run in parallel: ``group(a, b)`` or ``group(add.s(i, i) for i in range(10))``.
 
     Arguments and options given when the group is sent apply to every member. Nested groups are flattened, so the result
@@ -142,11 +142,11 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # covers every self type
         parts = collect_parts(tasks)
         self._app: AppLike | None = options.pop("app", None) or find_app(parts)
-        nodes = tuple(map(as_node, parts))
-        self.stored_node = apply_partial(Group(nodes), options=options)
+        expressions = tuple(map(as_expression, parts))
+        self.stored_expression = apply_partial(Group(expressions), options=options)
         # Celery copies a single signature that is given by itself, and not in a list.
         is_bare = len(tasks) == 1 and isinstance(tasks[0], Signature)
-        self.linked_sources = sources_of(parts, nodes, copied=(0,) if is_bare else ())
+        self.linked_sources = sources_of(parts, expressions, copied=(0,) if is_bare else ())
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:
@@ -183,7 +183,7 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
             TypeError: `link` was given. A group has no result of its own to pass to a callback. See `Task.apply_async`
                 for other errors.
         """
-        return cast("GroupResult[R]", send_node(self.node, self.app, args or (), kwargs or {}, options))
+        return cast("GroupResult[R]", send_expression(self.expression, self.app, args or (), kwargs or {}, options))
 
     @logged_unless_awaited
     async def adelay(self, *args: Any, **kwargs: Any) -> GroupResult[R]:  # type: ignore[override]
@@ -195,13 +195,15 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Unpack[CallOptions]
     ) -> GroupResult[R]:
         """Send the group like `apply_async`, without blocking the event loop."""
-        return cast("GroupResult[R]", await aapply_node(self.node, self.app, args or (), kwargs or {}, options))
+        return cast(
+            "GroupResult[R]", await aapply_expression(self.expression, self.app, args or (), kwargs or {}, options)
+        )
 
     def apply(  # type: ignore[override]
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
     ) -> GroupResult[R]:
         """Run the members one after the other in this process, and return their results. See `Signature.apply`."""
-        return cast("GroupResult[R]", apply_node(self.node, self.app, args or (), kwargs or {}, options))
+        return cast("GroupResult[R]", apply_expression(self.expression, self.app, args or (), kwargs or {}, options))
 
     def __invert__(self) -> list[R]:
         return self.apply_async().get()
@@ -225,12 +227,12 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
         last = inf if stop is None else (stop - start) // step
         delays = (start + step * min(index, last) for index in count())
         members = tuple(apply_partial(member, options={"countdown": next(delays)}) for member in self._members())
-        self.set_node(replace(self.node, members=members))
+        self.set_expression(replace(self.expression, members=members))
         return self
 
-    def _members(self) -> tuple[Node, ...]:
-        assert isinstance(self.node, Group)
-        return self.node.members
+    def _members(self) -> tuple[Expression, ...]:
+        assert isinstance(self.expression, Group)
+        return self.expression.members
 
     def __len__(self) -> int:
         return len(self._members())
@@ -242,7 +244,7 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
             return "group(...)"
 
 
-def _sources_of_steps(parts: Sequence[Any], steps: Sequence[Node]) -> list[LinkedSource]:
+def _sources_of_steps(parts: Sequence[Any], steps: Sequence[Expression]) -> list[LinkedSource]:
     """Return the sources of a chain without options. Celery copies the earlier steps each time that it adds one.
 
     So only the last two steps are considered, and `copied` has indexes into that pair. The step before the last (0) is

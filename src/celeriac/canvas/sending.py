@@ -39,12 +39,12 @@ from celeriac._core.model.workflows.canvas import (
     E_NESTED,
     Chain,
     Chord,
+    Expression,
     Group,
     Leaf,
-    Node,
     apply_partial,
     is_empty,
-    merge_node_options,
+    merge_expression_options,
     parts_of,
 )
 from celeriac._core.model.workflows.chords import UNLOCK_TASK, ChordHeader
@@ -95,8 +95,8 @@ def _workflow_settings(conf: Settings) -> _WorkflowSettings:
     return _WorkflowSettings(always_eager=bool(conf["task_always_eager"]), is_indexed=bool(is_indexed))
 
 
-def send_node(
-    node: Node, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+def send_expression(
+    expression: Expression, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> ResultBase | None:
     """Send the first tasks of a workflow and return its result, or None for an empty chain.
 
@@ -104,10 +104,10 @@ def send_node(
     """
     if "transaction" in options:
         with BatchBlock(app._celeriac.producer, options["transaction"]):
-            return send_node(node, app, args, kwargs, without(options, "transaction"))
+            return send_expression(expression, app, args, kwargs, without(options, "transaction"))
 
-    if isinstance(node, Leaf):
-        leaf = with_links(node, options)
+    if isinstance(expression, Leaf):
+        leaf = with_links(expression, options)
         assert isinstance(leaf, Leaf)
         check_errbacks(app, leaf.errlinks)
         if leaf.task in MAP_TASKS:
@@ -115,18 +115,18 @@ def send_node(
         return send_leaf(app, SendCall(leaf), args, kwargs, without(options, "link", "link_error"))
 
     if app.conf.derived(_workflow_settings).always_eager:
-        return apply_node(node, app, args, kwargs, options)
+        return apply_expression(expression, app, args, kwargs, options)
     if blocking_detector.is_on:
         warn_if_send_blocks()
 
     # A plain chain has a faster path, which returns None if one of the steps needs the general one.
-    if isinstance(node, Chain) and not (options or node.options or node.immutable):
-        is_short = len(node.steps) <= _LONG_CHAIN_STEPS
-        result = _send_flat_chain(node.steps, app, args, kwargs) if is_short else None
+    if isinstance(expression, Chain) and not (options or expression.options or expression.immutable):
+        is_short = len(expression.steps) <= _LONG_CHAIN_STEPS
+        result = _send_flat_chain(expression.steps, app, args, kwargs) if is_short else None
         if result is not None:
             return result
 
-    ready = _prepare_workflow(node, app, args, kwargs, options)
+    ready = _prepare_workflow(expression, app, args, kwargs, options)
     if ready is None:
         return None
     if ready.headers:
@@ -136,7 +136,7 @@ def send_node(
 
 
 def _send_flat_chain(
-    steps: Sequence[Node], app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any]
+    steps: Sequence[Expression], app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> ResultBase | None:
     """Send a chain of single tasks in one pass over it, where `_prepare_workflow` takes five, and return its result.
 
@@ -149,7 +149,7 @@ def _send_flat_chain(
     next_id = DerivedIds.random()
     reply_to = app._celeriac.result_consumer.address()
 
-    frozen: list[Node] = []
+    frozen: list[Expression] = []
     result: AsyncResult[Any] | None = None
     for step in steps:
         if not isinstance(step, Leaf) or step.links or step.errlinks or step.task in MAP_TASKS:
@@ -164,7 +164,7 @@ def _send_flat_chain(
         if (models := task._celeriac.models()) is not None and models.has_parameters:
             return None
         if step.options:
-            check_node_options(step, app)
+            check_expression_options(step, app)
 
         leaf = freeze(step, next_id, None, reply_to)
         frozen.append(leaf)
@@ -185,7 +185,7 @@ def _send_flat_chain(
     return result
 
 
-def new_cancel_scope(app: AppLike, frozen: Node) -> str | None:
+def new_cancel_scope(app: AppLike, frozen: Expression) -> str | None:
     """Return the header ``cancel_scope`` for the messages of a new workflow.
 
     The header names the id of the workflow's result, so that revoking this id revokes all the steps. Celery revokes
@@ -237,11 +237,11 @@ def send_call(
 
 
 def _prepare_workflow(
-    node: Node, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+    expression: Expression, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> _PreparedWorkflow | None:
     """Prepare a workflow without sending or writing anything. Return None for an empty chain."""
     ids = DerivedIds.random()
-    frozen, has_chords = validate_and_freeze(node, app, options, ids)
+    frozen, has_chords = validate_and_freeze(expression, app, options, ids)
     if app.conf.derived(_workflow_settings).is_indexed and ends_in_group(frozen):
         # The members of a final group do not name each other, so the history computes their ids from the seed.
         frozen = with_final_group_options(frozen, {SEED_PROPERTY: ids.seed})
@@ -263,7 +263,7 @@ def _prepare_workflow(
         check_chord(app, options)
 
     return _PreparedWorkflow(
-        result, sends, headers, is_chain=isinstance(node, Chain), cancel_scope=new_cancel_scope(app, frozen)
+        result, sends, headers, is_chain=isinstance(expression, Chain), cancel_scope=new_cancel_scope(app, frozen)
     )
 
 
@@ -283,25 +283,28 @@ def split_start_actions(app: AppLike, actions: Iterable[StartAction]) -> tuple[l
     return sends, [header_of(new_chord, serializer, expires_s) for new_chord in new_chords]
 
 
-async def aapply_node(
-    node: Node, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+async def aapply_expression(
+    expression: Expression, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> ResultBase | None:
-    """Send a workflow like `send_node`, without blocking the event loop. Concurrent sends are published together."""
+    """Send a workflow like `send_expression`, without blocking the event loop. Concurrent sends are published together."""
     if app.conf["task_always_eager"]:
-        return await run_in_thread(lambda: send_node(node, app, args, kwargs, options))
+        return await run_in_thread(lambda: send_expression(expression, app, args, kwargs, options))
 
     if "transaction" in options:
         async with BatchBlock(app._celeriac.producer, options["transaction"]):
-            return await aapply_node(node, app, args, kwargs, without(options, "transaction"))
+            return await aapply_expression(expression, app, args, kwargs, without(options, "transaction"))
 
-    if isinstance(node, Leaf):
-        if resolve_options_by_name(app, node.task).policy.sender_reads_state(has_id=True):
-            return await app._celeriac.producer.run_sync(lambda: send_node(node, app, args, kwargs, options))
+    if isinstance(expression, Leaf):
+        if resolve_options_by_name(app, expression.task).policy.sender_reads_state(has_id=True):
+            return await app._celeriac.producer.run_sync(
+                lambda: send_expression(expression, app, args, kwargs, options)
+            )
         return await app._celeriac.producer.sending(
-            lambda: send_node(node, app, args, kwargs, options), is_overridden=_is_overridden(app, node.task)
+            lambda: send_expression(expression, app, args, kwargs, options),
+            is_overridden=_is_overridden(app, expression.task),
         )
 
-    ready = _prepare_workflow(node, app, args, kwargs, options)
+    ready = _prepare_workflow(expression, app, args, kwargs, options)
     if ready is None:
         return None
     if ready.headers:
@@ -317,8 +320,8 @@ def _is_overridden(app: AppLike, name: str) -> bool:
     return resolved.own_apply_async or resolved.own_send_task
 
 
-def apply_node(
-    node: Node, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+def apply_expression(
+    expression: Expression, app: AppLike, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> ResultBase | None:
     """Run a whole workflow in this process and return its result, or None for an empty chain.
 
@@ -333,15 +336,15 @@ def apply_node(
     throw = options.get("throw")
     options = without(options, "throw")
 
-    if isinstance(node, Leaf):
-        leaf = apply_partial(node, tuple(args), kwargs, options)
+    if isinstance(expression, Leaf):
+        leaf = apply_partial(expression, tuple(args), kwargs, options)
         assert isinstance(leaf, Leaf)
         task = app.tasks[leaf.task]
         options = with_signatures(app, options_of(SendCall(leaf)))
         return cast("ResultBase", task.apply(leaf.args, dict(leaf.kwargs), throw=throw, **options))
 
     ids = DerivedIds.random()
-    frozen, _ = validate_and_freeze(node, app, options, ids)
+    frozen, _ = validate_and_freeze(expression, app, options, ids)
     if handle_of(frozen) is None:
         return None
 
@@ -353,7 +356,9 @@ def apply_node(
     return build_result(frozen, app, run_all_eagerly(app, messages, headers, throw))
 
 
-def validate_and_freeze(node: Node, app: AppLike, options: Mapping[str, Any], ids: DerivedIds) -> tuple[Node, bool]:
+def validate_and_freeze(
+    expression: Expression, app: AppLike, options: Mapping[str, Any], ids: DerivedIds
+) -> tuple[Expression, bool]:
     """Validate a workflow, add the callbacks in `options`, and assign its task ids.
 
     An invalid option anywhere in the workflow raises UnknownOption, TypeError, ValueError or EncodeError here, instead
@@ -362,11 +367,11 @@ def validate_and_freeze(node: Node, app: AppLike, options: Mapping[str, Any], id
     Returns:
         The frozen workflow, and whether it contains a chord.
     """
-    if isinstance(node, Group) and options.get("link"):
+    if isinstance(expression, Group) and options.get("link"):
         raise TypeError("link: a group has no result of its own to pass to a callback; link to its members instead")
     try:
-        linked = with_links(node, options) if options else node
-        has_chords = check_node_options(linked, app)
+        linked = with_links(expression, options) if options else expression
+        has_chords = check_expression_options(linked, app)
         linked = dump_workflow(app, linked)
         if has_encrypted_task(app, (linked,)):
             linked = as_encrypted(linked)
@@ -402,17 +407,17 @@ long_chain_warner = LongChainWarner()
 """The warner of this process."""
 
 
-def check_node_options(node: Node, app: AppLike) -> bool:
+def check_expression_options(expression: Expression, app: AppLike) -> bool:
     """Validate the options of every part of a workflow, and return True if it contains a chord.
 
     Validating now reports a mistake to the caller instead of to the worker that sends that part. Raises the same errors
     as `Task.apply_async`, except those that depend on the worker's settings.
     """
-    options = node.options
+    options = expression.options
     if options:
         check_deferred_options(options, time.time(), app._celeriac.router().priority_max)
-        if isinstance(node, Leaf):
-            check_lane_options(resolve_options_by_name(app, node.task).policy, options)
+        if isinstance(expression, Leaf):
+            check_lane_options(resolve_options_by_name(app, expression.task).policy, options)
         serializer = options.get("serializer")
         compression = options.get("compression")
         if serializer:
@@ -420,16 +425,16 @@ def check_node_options(node: Node, app: AppLike) -> bool:
         if compression:
             get_compression(compression)
 
-    if isinstance(node, Chain) and len(node.steps) > _LONG_CHAIN_STEPS:
-        long_chain_warner.warn(node)
-    if isinstance(node, Leaf):
-        check_errbacks(app, node.errlinks)
+    if isinstance(expression, Chain) and len(expression.steps) > _LONG_CHAIN_STEPS:
+        long_chain_warner.warn(expression)
+    if isinstance(expression, Leaf):
+        check_errbacks(app, expression.errlinks)
 
-    has_chords = isinstance(node, Chord) and not is_empty(node.body)
-    for part in node.links + node.errlinks if isinstance(node, Leaf) else parts_of(node):
+    has_chords = isinstance(expression, Chord) and not is_empty(expression.body)
+    for part in expression.links + expression.errlinks if isinstance(expression, Leaf) else parts_of(expression):
         # A single task without options and callbacks has nothing to check.
         if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
-            has_chords |= check_node_options(part, app)
+            has_chords |= check_expression_options(part, app)
     return has_chords
 
 
@@ -438,7 +443,7 @@ def send_leaf(
 ) -> AsyncResult[Any]:
     """Merge arguments and options into a single call and send it, through its task object if that is registered."""
     leaf = send.leaf
-    chosen = merge_node_options(options_of(send), options)
+    chosen = merge_expression_options(options_of(send), options)
     if not leaf.immutable:
         args = (*args, *leaf.args)
         kwargs = {**leaf.kwargs, **kwargs}

@@ -13,7 +13,7 @@ from celeriac._client.options import resolve_options_by_name
 from celeriac._client.protocols import AppLike
 from celeriac._core.execution.chords import tree_of
 from celeriac._core.model.marks.internal_tasks import ServedTask
-from celeriac._core.model.workflows.canvas import Leaf, Node, parts_of
+from celeriac._core.model.workflows.canvas import Expression, Leaf, parts_of
 from celeriac._core.model.workflows.chords import UNLOCK_TASK, SharedForm
 from celeriac._core.rules.workflow.start import BeginChord, SendCall, StartAction, counted_tasks, header_handle
 from celeriac._core.wire.signatures import plain
@@ -88,8 +88,8 @@ def _unlock_options(app: AppLike, chord: BeginChord) -> dict[str, object]:
     }
 
 
-def _tasks_of(node: Node) -> Iterator[Leaf]:
-    if isinstance(node, Leaf):
-        yield node
-    for part in parts_of(node):
+def _tasks_of(expression: Expression) -> Iterator[Leaf]:
+    if isinstance(expression, Leaf):
+        yield expression
+    for part in parts_of(expression):
         yield from _tasks_of(part)

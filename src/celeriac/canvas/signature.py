@@ -1,7 +1,7 @@
 """The `Signature` class: a task call, possibly with partial arguments, that can be passed around and combined.
 
 A signature holds an immutable *node*, which is unrelated to the node of a worker: a `Leaf` for a single task, or a
-`Chain`, `Group` or `Chord` of further nodes. A method that changes the signature builds a new node for `set_node`.
+`Chain`, `Group` or `Chord` of further nodes. A method that changes the signature builds a new node for `set_expression`.
 
 In Celery, a change of one signature also shows in the workflows that contain it. `celeriac.canvas.sources` reproduces
 that with two lists. `linked_parts` has the signatures that were obtained from a workflow, as in ``workflow.tasks[0]``.
@@ -31,9 +31,9 @@ from celeriac._core.model.ids import new_id
 from celeriac._core.model.workflows.canvas import (
     Chain,
     Chord,
+    Expression,
     Group,
     Leaf,
-    Node,
     add_error_link,
     add_link,
     apply_partial,
@@ -47,9 +47,9 @@ from celeriac._core.rules.workflow.start import NewId, freeze
 from celeriac._core.wire.signatures import KEYS
 from celeriac._settings.adapters import broker_url
 from celeriac._state import get_current_app
-from celeriac.canvas.mapping import NodeMapping, as_node, signature_if_task
+from celeriac.canvas.mapping import ExpressionMapping, as_expression, signature_if_task
 from celeriac.canvas.results import build_result
-from celeriac.canvas.sending import aapply_node, apply_node, send_node
+from celeriac.canvas.sending import aapply_expression, apply_expression, send_expression
 from celeriac.canvas.sources import add_source, sources_of
 from celeriac.result import AsyncResult
 
@@ -76,7 +76,7 @@ class TypedTask(TaskLike, Protocol[R_co]):
         ...
 
 
-class Signature(NodeMapping, Generic[R_co]):
+class Signature(ExpressionMapping, Generic[R_co]):
     """A task call that has not been sent yet: a task name, arguments and options.
 
     A signature is a dictionary with the keys ``task, args, kwargs, options, subtask_type, immutable``. It can be passed
@@ -130,20 +130,20 @@ class Signature(NodeMapping, Generic[R_co]):
             before: Mapping[str, Any] = given.get("options") or {}
             given["options"] = {**before, **more}
 
-        self.stored_node = as_node(given)
+        self.stored_expression = as_expression(given)
         if more or options:
             self._follow_callbacks(given.get("options") or {})
 
-    def __init_subclass__(cls, node: type[Any] | str | None = None, **kwargs: Any) -> None:
+    def __init_subclass__(cls, expression: type[Any] | str | None = None, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
-        if node is not None:
-            Signature._class_of[node] = cls
+        if expression is not None:
+            Signature._class_of[expression] = cls
 
     @classmethod
-    def of(cls, node: Node, app: AppLike | None = None) -> Signature[Any]:
-        """Return a signature for `node`, of the class that matches the node's kind."""
-        kind = node.task if isinstance(node, Leaf) else type(node)
-        return Signature._class_of.get(kind, Signature).wrap_node(node, app)
+    def of(cls, expression: Expression, app: AppLike | None = None) -> Signature[Any]:
+        """Return a signature for `expression`, of the class that matches the node's kind."""
+        kind = expression.task if isinstance(expression, Leaf) else type(expression)
+        return Signature._class_of.get(kind, Signature).wrap_expression(expression, app)
 
     @staticmethod
     def register_type(name: str | None = None) -> Callable[[type[S]], type[S]]:
@@ -180,23 +180,23 @@ class Signature(NodeMapping, Generic[R_co]):
         kind = d.get("subtask_type")
         found = Signature._by_kind.get(kind) if isinstance(kind, str) else None
         if found is None:
-            return cast("S", Signature.of(as_node(d), app))
-        return cast("S", found.wrap_node(as_node({**d, "subtask_type": found.base_kind()}), app))
+            return cast("S", Signature.of(as_expression(d), app))
+        return cast("S", found.wrap_expression(as_expression({**d, "subtask_type": found.base_kind()}), app))
 
     @classmethod
-    def wrap_node(cls, node: Node, app: AppLike | None) -> Signature[Any]:
-        """Return an instance of exactly this class for `node`, without calling `__init__`."""
+    def wrap_expression(cls, expression: Expression, app: AppLike | None) -> Signature[Any]:
+        """Return an instance of exactly this class for `expression`, without calling `__init__`."""
         made: Signature[Any] = cls.__new__(cls)
-        made.stored_node = node
+        made.stored_expression = expression
         made._app = app
         return made
 
     @classmethod
     def base_kind(cls) -> str | None:
         """Return the ``subtask_type`` of the primitive that this class extends, or None for a single task."""
-        nodes = {found: node for node, found in cls._class_of.items() if isinstance(node, type)}
-        node = next((nodes[base] for base in cls.__mro__ if base in nodes), None)
-        return None if node is None else node.__name__.lower()
+        expressions = {found: expression for expression, found in cls._class_of.items() if isinstance(expression, type)}
+        expression = next((expressions[base] for base in cls.__mro__ if base in expressions), None)
+        return None if expression is None else expression.__name__.lower()
 
     # attributes
 
@@ -213,7 +213,7 @@ class Signature(NodeMapping, Generic[R_co]):
     def parts(self) -> tuple[Signature[Any], ...]:
         """Return the component signatures, without callbacks. Changing one in place changes this signature."""
         if not self.linked_parts:
-            linked_parts = tuple(Signature.of(node, self._app) for node in parts_of(self.node))
+            linked_parts = tuple(Signature.of(expression, self._app) for expression in parts_of(self.expression))
             for part_index, part in enumerate(linked_parts):
                 part.container = self
                 part.part_index = part_index
@@ -223,22 +223,22 @@ class Signature(NodeMapping, Generic[R_co]):
     def _held_signatures(self, name: str) -> Sequence[Signature[Any]]:
         if name == "tasks":
             return self.parts()
-        node = self.node
-        if isinstance(node, Leaf):
-            callbacks = node.links if name == "link" else node.errlinks
+        expression = self.expression
+        if isinstance(expression, Leaf):
+            callbacks = expression.links if name == "link" else expression.errlinks
         else:
-            callbacks = tuple(map(as_node, self.__json__()["options"].get(name, ())))
+            callbacks = tuple(map(as_expression, self.__json__()["options"].get(name, ())))
         return [self._callback(name, callback) for callback in callbacks]
 
-    def _callback(self, option: str, node: Node) -> Signature[Any]:
-        """Return a signature for the callback `node` in `option`, such that changing it changes this signature.
+    def _callback(self, option: str, expression: Expression) -> Signature[Any]:
+        """Return a signature for the callback `expression` in `option`, such that changing it changes this signature.
 
         That is the source from which the callback came. If there is none, a new signature becomes its source.
         """
         for source in self.linked_sources:
-            if source.callback_option == option and source.node == node:
+            if source.callback_option == option and source.expression == expression:
                 return cast("Signature[Any]", source.signature)
-        callback = Signature.of(node, self._app)
+        callback = Signature.of(expression, self._app)
         add_source(self, callback, callback_option=option)
         return callback
 
@@ -246,9 +246,9 @@ class Signature(NodeMapping, Generic[R_co]):
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call the task directly in this process, as a plain function, and return its value."""
-        node = apply_partial(self._leaf(), args, kwargs)
-        assert isinstance(node, Leaf)
-        return self.type(*node.args, **node.kwargs)
+        expression = apply_partial(self._leaf(), args, kwargs)
+        assert isinstance(expression, Leaf)
+        return self.type(*expression.args, **expression.kwargs)
 
     def delay(self, *args: Any, **kwargs: Any) -> AsyncResult[R_co]:
         """Send the signature. This is a shortcut for ``apply_async(args, kwargs)``.
@@ -282,7 +282,7 @@ class Signature(NodeMapping, Generic[R_co]):
         Returns:
             The result of the task or workflow, or None for an empty chain.
         """
-        return cast("AsyncResult[R_co]", send_node(self.node, self.app, args or (), kwargs or {}, options))
+        return cast("AsyncResult[R_co]", send_expression(self.expression, self.app, args or (), kwargs or {}, options))
 
     @logged_unless_awaited
     async def adelay(self, *args: Any, **kwargs: Any) -> AsyncResult[R_co]:
@@ -294,7 +294,9 @@ class Signature(NodeMapping, Generic[R_co]):
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Unpack[CallOptions]
     ) -> AsyncResult[R_co]:
         """Send the signature like `apply_async`, without blocking the event loop."""
-        return cast("AsyncResult[R_co]", await aapply_node(self.node, self.app, args or (), kwargs or {}, options))
+        return cast(
+            "AsyncResult[R_co]", await aapply_expression(self.expression, self.app, args or (), kwargs or {}, options)
+        )
 
     def apply(
         self, args: Sequence[Any] | None = None, kwargs: Mapping[str, Any] | None = None, **options: Any
@@ -313,7 +315,7 @@ class Signature(NodeMapping, Generic[R_co]):
         Raises:
             NotRegistered: A task is not registered in this process.
         """
-        return cast("AsyncResult[R_co]", apply_node(self.node, self.app, args or (), kwargs or {}, options))
+        return cast("AsyncResult[R_co]", apply_expression(self.expression, self.app, args or (), kwargs or {}, options))
 
     def __invert__(self) -> R_co:
         """Send the signature, wait for it, and return its value: ``~signature``."""
@@ -329,7 +331,9 @@ class Signature(NodeMapping, Generic[R_co]):
             kwargs: Keyword arguments that override the stored ones.
             **options: Call options that override the stored ones. `link` and `link_error` add callbacks.
         """
-        return self._copy_with_node(_with_options(apply_partial(self.node, tuple(args or ()), kwargs), options))
+        return self._copy_with_expression(
+            _with_options(apply_partial(self.expression, tuple(args or ()), kwargs), options)
+        )
 
     partial = clone
 
@@ -348,7 +352,7 @@ class Signature(NodeMapping, Generic[R_co]):
         """
         given = self.__json__()
         given.update({k: v for k, v in (("args", args), ("kwargs", kwargs), ("options", options)) if v is not None})
-        return self._copy_with_node(as_node(given))
+        return self._copy_with_expression(as_expression(given))
 
     @overload  # type: ignore[override]
     def __or__(self, other: Signature[R2]) -> chain[R2]: ...
@@ -361,9 +365,9 @@ class Signature(NodeMapping, Generic[R_co]):
         other = signature_if_task(other)
         if not isinstance(other, Mapping):
             return NotImplemented
-        nodes = (self.node, as_node(other))
-        workflow = Signature.of(concatenate(*nodes), find_app((self, other)))
-        workflow.linked_sources = sources_of((self, other), nodes, _copied_operands(*nodes))
+        expressions = (self.expression, as_expression(other))
+        workflow = Signature.of(concatenate(*expressions), find_app((self, other)))
+        workflow.linked_sources = sources_of((self, other), expressions, _copied_operands(*expressions))
         return workflow
 
     def __ior__(self, other: Any) -> Any:  # type: ignore[misc]
@@ -386,14 +390,14 @@ class Signature(NodeMapping, Generic[R_co]):
         Returns:
             This signature.
         """
-        node = self.node if immutable is None else set_immutable(self.node, immutable)
-        self.set_node(_with_options(node, options, replace_links=True))
+        expression = self.expression if immutable is None else set_immutable(self.expression, immutable)
+        self.set_expression(_with_options(expression, options, replace_links=True))
         self._follow_callbacks(options)
         return self
 
     def set_immutable(self, immutable: bool) -> None:
         """Set whether the signature ignores the result of the previous task and any arguments given later."""
-        self.set_node(set_immutable(self.node, immutable))
+        self.set_expression(set_immutable(self.expression, immutable))
 
     def link(self, callback: C) -> C:
         """Add a callback that runs after success, with the result as its first argument.
@@ -407,7 +411,7 @@ class Signature(NodeMapping, Generic[R_co]):
         Returns:
             The callback. Use the original signature, not this value, to send the task.
         """
-        self.set_node(add_link(self.node, as_node(callback)))
+        self.set_expression(add_link(self.expression, as_expression(callback)))
         self._follow_callbacks({"link": callback})
         return callback
 
@@ -429,8 +433,8 @@ class Signature(NodeMapping, Generic[R_co]):
 
     def on_error(self: S, errback: Mapping[str, Any]) -> S:
         """Add an error callback like `link_error`, but return this signature so that calls can be chained."""
-        on_headers = has_chord(self.node) and bool(self.app.conf["task_allow_error_cb_on_chord_header"])
-        self.set_node(add_error_link(self.node, as_node(errback), on_headers=on_headers))
+        on_headers = has_chord(self.expression) and bool(self.app.conf["task_allow_error_cb_on_chord_header"])
+        self.set_expression(add_error_link(self.expression, as_expression(errback), on_headers=on_headers))
         self._follow_callbacks({"link_error": errback})
         return self
 
@@ -445,9 +449,11 @@ class Signature(NodeMapping, Generic[R_co]):
         Returns:
             This signature.
         """
-        from celeriac.canvas.stamping import stamp_node
+        from celeriac.canvas.stamping import stamp_expression
 
-        self.set_node(stamp_node(self.node, partial(Signature.of, app=self._app), visitor, append_stamps, headers))
+        self.set_expression(
+            stamp_expression(self.expression, partial(Signature.of, app=self._app), visitor, append_stamps, headers)
+        )
         return self
 
     def flatten_links(self) -> list[Signature[Any]]:
@@ -488,23 +494,25 @@ class Signature(NodeMapping, Generic[R_co]):
         }
 
         make: NewId = new_id
-        node = apply_partial(self.node, options={name: value for name, value in position.items() if value is not None})
-        self.set_node(freeze(node, make, None if keeps_own_id(node) else _id))
+        expression = apply_partial(
+            self.expression, options={name: value for name, value in position.items() if value is not None}
+        )
+        self.set_expression(freeze(expression, make, None if keeps_own_id(expression) else _id))
 
-        if isinstance(node, Group):
+        if isinstance(expression, Group):
             self.linked_sources = ()  # as in Celery, a frozen group has copies of its members
-        return cast("AsyncResult[R_co]", build_result(self.node, self.app))
+        return cast("AsyncResult[R_co]", build_result(self.expression, self.app))
 
     @property
     def graph(self) -> Drawing:
         """A drawing of the tasks and their dependencies: ``print(workflow.graph.mermaid())``."""
         from celeriac.canvas.graph import draw_workflow
 
-        return draw_workflow(self.node)
+        return draw_workflow(self.expression)
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, Signature):
-            return bool(self.node == other.node)
+            return bool(self.expression == other.expression)
         return self.__json__() == other if isinstance(other, Mapping) else NotImplemented
 
     def __ne__(self, other: object) -> bool:
@@ -513,10 +521,10 @@ class Signature(NodeMapping, Generic[R_co]):
     __hash__ = None  # type: ignore[assignment]
 
     def __copy__(self: S) -> S:
-        return self._copy_with_node(self.node)
+        return self._copy_with_expression(self.expression)
 
     def __deepcopy__(self: S, memo: dict[int, Any]) -> S:
-        return self._copy_with_node(deepcopy(self.node, memo))
+        return self._copy_with_expression(deepcopy(self.expression, memo))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return (_unpickled, (self.__json__(),))
@@ -528,14 +536,16 @@ class Signature(NodeMapping, Generic[R_co]):
         return f"{leaf.task}({', '.join(arguments)})"
 
     def _leaf(self) -> Leaf:
-        assert isinstance(self.node, Leaf)
-        return self.node
+        assert isinstance(self.expression, Leaf)
+        return self.expression
 
-    def _copy_with_node(self: S, node: Node) -> S:
-        return cast("S", self.wrap_node(node, self._app) if self.kind else Signature.of(node, self._app))
+    def _copy_with_expression(self: S, expression: Expression) -> S:
+        return cast(
+            "S", self.wrap_expression(expression, self._app) if self.kind else Signature.of(expression, self._app)
+        )
 
 
-def _copied_operands(left: Node, right: Node) -> tuple[int, ...]:
+def _copied_operands(left: Expression, right: Expression) -> tuple[int, ...]:
     """Return the indexes of the operands that Celery copies in ``left | right``.
 
     Index 0 is `left` and 1 is `right`. Later changes of a copied operand do not reach the workflow; see `sources_of`.
@@ -547,28 +557,28 @@ def _copied_operands(left: Node, right: Node) -> tuple[int, ...]:
     return (*copied, 1) if isinstance(right, Chain) else copied
 
 
-def _with_options(node: Node, options: Mapping[str, Any], *, replace_links: bool = False) -> Node:
+def _with_options(expression: Expression, options: Mapping[str, Any], *, replace_links: bool = False) -> Expression:
     """Return the node with `options` applied. Callbacks are added; with `replace_links` they replace a task's own."""
     if not options:
-        return node
+        return expression
 
     own = dict(options)
     callbacks = own.pop("link", None)
     errbacks = own.pop("link_error", None)
-    node = apply_partial(node, options=own)
+    expression = apply_partial(expression, options=own)
 
-    if replace_links and isinstance(node, Leaf):
-        node = replace(
-            node,
-            links=node.links if callbacks is None else (),
-            errlinks=node.errlinks if errbacks is None else (),
+    if replace_links and isinstance(expression, Leaf):
+        expression = replace(
+            expression,
+            links=expression.links if callbacks is None else (),
+            errlinks=expression.errlinks if errbacks is None else (),
         )
 
     for callback in as_signatures(callbacks):
-        node = add_link(node, as_node(callback))
+        expression = add_link(expression, as_expression(callback))
     for errback in as_signatures(errbacks):
-        node = add_error_link(node, as_node(errback))
-    return node
+        expression = add_error_link(expression, as_expression(errback))
+    return expression
 
 
 def _unpickled(mapping: Mapping[str, Any]) -> Signature[Any]:
@@ -590,7 +600,7 @@ def find_app(parts: Iterable[Any]) -> AppLike | None:
         if app is None or app == found:  # either may be a proxy
             continue
 
-        if not _names_queues(part.node) or broker_url(app.conf) != broker_url(found.conf):
+        if not _names_queues(part.expression) or broker_url(app.conf) != broker_url(found.conf):
             warnings.warn(
                 f"{part.task} belongs to another app than the first task of its workflow, so its own app's broker and "
                 "routes have no effect; use one broker, and name the queue with .set(queue=...)",
@@ -600,5 +610,7 @@ def find_app(parts: Iterable[Any]) -> AppLike | None:
     return found
 
 
-def _names_queues(node: Node) -> bool:
-    return "queue" in node.options or (not isinstance(node, Leaf) and all(map(_names_queues, parts_of(node))))
+def _names_queues(expression: Expression) -> bool:
+    return "queue" in expression.options or (
+        not isinstance(expression, Leaf) and all(map(_names_queues, parts_of(expression)))
+    )

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from celeriac._client.blocking import count_internal_frames
 from celeriac._core.model.errors import NoEffectWarning
-from celeriac._core.model.workflows.canvas import Chain, Chord, Group, Leaf, Node, parts_of, tasks_of, with_part
+from celeriac._core.model.workflows.canvas import Chain, Chord, Expression, Group, Leaf, parts_of, tasks_of, with_part
 from celeriac._core.rules.workflow.changes import (
     TaskChanges,
     count_tasks,
@@ -38,8 +38,8 @@ from celeriac._core.rules.workflow.changes import (
 class LinkedSource(Struct, frozen=True):
     """A signature whose later changes apply to a workflow."""
 
-    signature: LinkedNode
-    node: Node
+    signature: LinkedExpression
+    expression: Expression
     """The signature's node when its changes were last applied."""
     position: int = 0
     """The number of the workflow's tasks that come before those of the signature."""
@@ -59,25 +59,25 @@ class _Revision:
 revisions = _Revision()
 
 
-class LinkedNode(dict[str, Any]):
+class LinkedExpression(dict[str, Any]):
     """The holder of a signature's node. It is a dictionary only because signatures are."""
 
     __slots__ = (
         "container",
+        "expression_revision",
         "is_source",
         "linked_parts",
         "linked_sources",
-        "node_revision",
         "part_index",
-        "stored_node",
+        "stored_expression",
     )
 
-    stored_node: Node
-    """The node as of `node_revision`."""
-    node_revision: object
-    linked_parts: tuple[LinkedNode, ...]
+    stored_expression: Expression
+    """The node as of `expression_revision`."""
+    expression_revision: object
+    linked_parts: tuple[LinkedExpression, ...]
     """The parts that have been handed out."""
-    container: LinkedNode | None
+    container: LinkedExpression | None
     """The workflow that this is part number `part_index` of, if it was obtained from one."""
     part_index: int
     linked_sources: Sequence[LinkedSource]
@@ -85,26 +85,26 @@ class LinkedNode(dict[str, Any]):
     """Whether this signature or one of its parts has ever become a source."""
 
     @property
-    def node(self) -> Node:
+    def expression(self) -> Expression:
         """The immutable value that this signature presents."""
-        if self.node_revision is not revisions.latest:
+        if self.expression_revision is not revisions.latest:
             _refresh(self)
-        return self.stored_node
+        return self.stored_expression
 
-    def set_node(self, node: Node) -> None:
+    def set_expression(self, expression: Expression) -> None:
         """Replace the node by one with its tasks in the same order. Otherwise use `rearrange`."""
-        _store(self, node)
+        _store(self, expression)
         if _outermost(self).is_source:
             revisions.latest = object()
 
 
-def rearrange(workflow: LinkedNode, node: Node) -> None:
+def rearrange(workflow: LinkedExpression, expression: Expression) -> None:
     """Replace the node of a workflow by one in which tasks may have been added, removed or moved."""
-    old_nodes = [(holder, holder.node) for holder in _with_containers(workflow) if holder.linked_sources]
+    old_expressions = [(holder, holder.expression) for holder in _with_containers(workflow) if holder.linked_sources]
     _detach_parts(workflow)
-    workflow.set_node(node)
-    for holder, old_node in old_nodes:
-        moves = moved_positions(old_node, holder.stored_node)
+    workflow.set_expression(expression)
+    for holder, old_expression in old_expressions:
+        moves = moved_positions(old_expression, holder.stored_expression)
         holder.linked_sources = [moved for source in holder.linked_sources for moved in _moved(source, moves)]
 
 
@@ -116,14 +116,14 @@ def _moved(source: LinkedSource, moves: dict[int, int]) -> list[LinkedSource]:
     if source.callback_option:
         return [source]
     start = moves.get(source.position)
-    offsets = range(count_tasks(source.node))
+    offsets = range(count_tasks(source.expression))
     if start is None or any(moves.get(source.position + offset) != start + offset for offset in offsets):
         return []
     return [replace(source, position=start)]
 
 
 def sources_of(
-    parts: Sequence[Any], nodes: Sequence[Node], copied: Container[int] = (), position: int = 0
+    parts: Sequence[Any], expressions: Sequence[Expression], copied: Container[int] = (), position: int = 0
 ) -> list[LinkedSource]:
     """Return the sources of a new workflow.
 
@@ -135,12 +135,12 @@ def sources_of(
     """
     sources: list[LinkedSource] = []
     for index, part in enumerate(parts):
-        node = nodes[index]
-        if issubclass(type(part), LinkedNode):  # `isinstance` would accept a mock
+        expression = expressions[index]
+        if issubclass(type(part), LinkedExpression):  # `isinstance` would accept a mock
             # A part that is not copied is a source. So is a copied group, but only for its members. Of any other copied
             # part, only the groups inside it remain sources.
-            if index not in copied or type(node) is Group:
-                sources.append(LinkedSource(part, node, position, tasks_only=index in copied))
+            if index not in copied or type(expression) is Group:
+                sources.append(LinkedSource(part, expression, position, tasks_only=index in copied))
                 holder = part
                 while holder is not None:
                     holder.is_source = True
@@ -148,29 +148,33 @@ def sources_of(
             elif part.linked_sources:
                 sources += _group_sources(part, position)
 
-        position += 1 if type(node) is Leaf else count_tasks(node)
+        position += 1 if type(expression) is Leaf else count_tasks(expression)
     return sources
 
 
-def _group_sources(workflow: LinkedNode, position: int) -> Iterator[LinkedSource]:
+def _group_sources(workflow: LinkedExpression, position: int) -> Iterator[LinkedSource]:
     """Yield the sources of a workflow that its copy keeps: the groups, except one that is the header of a chord."""
-    node = workflow.stored_node
+    expression = workflow.stored_expression
     for source in workflow.linked_sources:
-        if isinstance(source.node, Group) and not source.callback_option and not _is_header(source.node, node):
+        if (
+            isinstance(source.expression, Group)
+            and not source.callback_option
+            and not _is_header(source.expression, expression)
+        ):
             yield replace(source, position=position + source.position, tasks_only=True)
 
 
-def _is_header(group: Group, workflow: Node) -> bool:
+def _is_header(group: Group, workflow: Expression) -> bool:
     """Return whether `group` has become the header of a chord, which is `workflow` itself or one of its steps."""
     steps = workflow.steps if isinstance(workflow, Chain) else (workflow,)
     return any(isinstance(step, Chord) and step.header.members is group.members for step in steps)
 
 
-def add_source(workflow: LinkedNode, part: Any, *, position: int = 0, callback_option: str = "") -> None:
+def add_source(workflow: LinkedExpression, part: Any, *, position: int = 0, callback_option: str = "") -> None:
     """Add a source to an existing signature, unless that would make the signature depend on itself."""
-    if not issubclass(type(part), LinkedNode):
+    if not issubclass(type(part), LinkedExpression):
         return
-    (source,) = sources_of((part,), (part.node,))
+    (source,) = sources_of((part,), (part.expression,))
     outermost = _outermost(workflow)
     if outermost.is_source and any(holder is outermost for holder in _in_dependency_order(part)):
         return
@@ -179,7 +183,7 @@ def add_source(workflow: LinkedNode, part: Any, *, position: int = 0, callback_o
         workflow.linked_sources = (*workflow.linked_sources, source)
 
 
-def _refresh(signature: LinkedNode) -> None:
+def _refresh(signature: LinkedExpression) -> None:
     """Apply the changes of all sources on which a signature depends, directly or through other workflows.
 
     Nodes are immutable, so a source has changed if its signature has another node than the one that was last applied.
@@ -188,14 +192,14 @@ def _refresh(signature: LinkedNode) -> None:
     for outermost in _in_dependency_order(signature, skipped_revision=revision):
         holders = _with_parts(outermost)
         for holder in holders:
-            if any(source.signature.stored_node is not source.node for source in holder.linked_sources):
+            if any(source.signature.stored_expression is not source.expression for source in holder.linked_sources):
                 _apply_changes(holder)
         for holder in holders:
-            holder.node_revision = revision
-    signature.node_revision = revision
+            holder.expression_revision = revision
+    signature.expression_revision = revision
 
 
-def _in_dependency_order(signature: LinkedNode, skipped_revision: object = None) -> Iterator[LinkedNode]:
+def _in_dependency_order(signature: LinkedExpression, skipped_revision: object = None) -> Iterator[LinkedExpression]:
     """Yield the outermost workflows of a signature and of all that it depends on, each after its sources."""
     visited: set[int] = set()
     # A depth-first search without recursion. Each workflow is on the stack twice: first to push its sources, and then,
@@ -205,100 +209,100 @@ def _in_dependency_order(signature: LinkedNode, skipped_revision: object = None)
         outermost, is_ready = stack.pop()
         if is_ready:
             yield outermost
-        elif id(outermost) not in visited and outermost.node_revision is not skipped_revision:
+        elif id(outermost) not in visited and outermost.expression_revision is not skipped_revision:
             visited.add(id(outermost))
             stack.append((outermost, True))
             for holder in _with_parts(outermost):
                 stack += ((_outermost(source.signature), False) for source in holder.linked_sources)
 
 
-def _apply_changes(workflow: LinkedNode) -> None:
+def _apply_changes(workflow: LinkedExpression) -> None:
     """Bring the node of a workflow up to date with its own sources, which must be up to date themselves.
 
     A changed callback is replaced. The changes of any other source are applied task by task, by position. That is
     impossible if the number of its tasks has changed, so such a source is dropped with a warning.
     """
     old_sources = workflow.linked_sources
-    node = workflow.stored_node
+    expression = workflow.stored_expression
     changes: TaskChanges = {}
     sources: list[LinkedSource] = []
     overrules_tasks = False
 
     for source in old_sources:
-        new_node = source.signature.stored_node
-        if new_node is source.node:
+        new_expression = source.signature.stored_expression
+        if new_expression is source.expression:
             sources.append(source)
             continue
 
         if source.callback_option:
-            node = with_changed_callback(node, source.callback_option, source.node, new_node)
-        elif count_tasks(new_node) == count_tasks(source.node):
-            changes.update(_task_changes(source, new_node))
-            overrules_tasks |= not source.tasks_only and has_workflow_options(source.node)
+            expression = with_changed_callback(expression, source.callback_option, source.expression, new_expression)
+        elif count_tasks(new_expression) == count_tasks(source.expression):
+            changes.update(_task_changes(source, new_expression))
+            overrules_tasks |= not source.tasks_only and has_workflow_options(source.expression)
         else:
             text = "adding or removing tasks has no effect on a workflow that was built earlier; build it afterwards"
             warnings.warn(text, NoEffectWarning, stacklevel=count_internal_frames() + 1)
             continue
-        sources.append(replace(source, node=new_node))
+        sources.append(replace(source, expression=new_expression))
 
     # A changed source may have had options on a chain, group or chord. In this workflow, those old options would take
     # precedence over the new options of the source's tasks. So the options of all nested workflows are first moved down
     # to their tasks, where the changes can replace them. This workflow's own options stay where they are.
     if overrules_tasks:
-        node = replace(with_options_on_tasks(replace(node, options={})), options=node.options)
-    _store(workflow, with_changed_tasks(node, changes))
+        expression = replace(with_options_on_tasks(replace(expression, options={})), options=expression.options)
+    _store(workflow, with_changed_tasks(expression, changes))
     workflow.linked_sources = sources
 
 
-def _task_changes(source: LinkedSource, new_node: Node) -> TaskChanges:
+def _task_changes(source: LinkedSource, new_expression: Expression) -> TaskChanges:
     """Return the old and the new form of each task of a source, by its position in the workflow."""
-    nodes: Iterable[Node] = (source.node, new_node)
+    expressions: Iterable[Expression] = (source.expression, new_expression)
     if not source.tasks_only:
-        nodes = map(with_options_on_tasks, nodes)
-    old_tasks, new_tasks = map(tasks_of, nodes)
+        expressions = map(with_options_on_tasks, expressions)
+    old_tasks, new_tasks = map(tasks_of, expressions)
     return dict(enumerate(zip(old_tasks, new_tasks, strict=True), source.position))
 
 
-def _store(part: LinkedNode, node: Node) -> None:
+def _store(part: LinkedExpression, expression: Expression) -> None:
     """Replace a node, and update the linked parts and every containing workflow."""
-    _store_with_parts(part, node)
+    _store_with_parts(part, expression)
     while (container := part.container) is not None:
-        container.stored_node = with_part(container.stored_node, part.part_index, part.stored_node)
+        container.stored_expression = with_part(container.stored_expression, part.part_index, part.stored_expression)
         part = container
 
 
-def _store_with_parts(holder: LinkedNode, node: Node) -> None:
-    holder.stored_node = node
+def _store_with_parts(holder: LinkedExpression, expression: Expression) -> None:
+    holder.stored_expression = expression
     if not holder.linked_parts:
         return
-    nodes = parts_of(node)
-    if len(nodes) != len(holder.linked_parts):
+    expressions = parts_of(expression)
+    if len(expressions) != len(holder.linked_parts):
         _detach_parts(holder)
         return
-    for part, part_node in zip(holder.linked_parts, nodes, strict=True):
-        _store_with_parts(part, part_node)
+    for part, part_expression in zip(holder.linked_parts, expressions, strict=True):
+        _store_with_parts(part, part_expression)
 
 
-def _detach_parts(workflow: LinkedNode) -> None:
+def _detach_parts(workflow: LinkedExpression) -> None:
     """Keep the parts that were handed out from changing the workflow, because they may have moved."""
     for part in workflow.linked_parts:
         part.container = None
     workflow.linked_parts = ()
 
 
-def _outermost(part: LinkedNode) -> LinkedNode:
+def _outermost(part: LinkedExpression) -> LinkedExpression:
     while part.container is not None:
         part = part.container
     return part
 
 
-def _with_containers(part: LinkedNode | None) -> Iterator[LinkedNode]:
+def _with_containers(part: LinkedExpression | None) -> Iterator[LinkedExpression]:
     while part is not None:
         yield part
         part = part.container
 
 
-def _with_parts(workflow: LinkedNode) -> list[LinkedNode]:
+def _with_parts(workflow: LinkedExpression) -> list[LinkedExpression]:
     holders = [workflow]
     for part in workflow.linked_parts:
         holders += _with_parts(part)

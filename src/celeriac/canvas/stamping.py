@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from celeriac._core.model.workflows.canvas import Chain, Chord, Group, Leaf, Node, as_signatures, parts_of
+from celeriac._core.model.workflows.canvas import Chain, Chord, Expression, Group, Leaf, as_signatures, parts_of
 
 if TYPE_CHECKING:
     from celeriac.canvas.signature import Signature
@@ -47,15 +47,15 @@ class StampingVisitor(ABC):
 
     def on_chord_header_start(self, sig: Signature[Any], **header: Any) -> Headers | None:
         """Return the stamps for a whole chord. Called before its header is visited; defaults to `on_group_start`."""
-        node = sig.node
-        assert isinstance(node, Chord)
-        return self.on_group_start(sig.of(node.header, sig.app), **header)
+        expression = sig.expression
+        assert isinstance(expression, Chord)
+        return self.on_group_start(sig.of(expression.header, sig.app), **header)
 
     def on_chord_header_end(self, sig: Signature[Any], **header: Any) -> None:
         """Handle the end of a chord's header. Defaults to `on_group_end`."""
-        node = sig.node
-        assert isinstance(node, Chord)
-        self.on_group_end(sig.of(node.header, sig.app), **header)
+        expression = sig.expression
+        assert isinstance(expression, Chord)
+        self.on_group_end(sig.of(expression.header, sig.app), **header)
 
     def on_chord_body(self, sig: Signature[Any], **header: Any) -> Headers | None:
         """Return the stamps for the body of a chord."""
@@ -70,13 +70,13 @@ class StampingVisitor(ABC):
         return {}
 
 
-def stamp_node(
-    node: Node,
-    to_signature: Callable[[Node], Signature[Any]],
+def stamp_expression(
+    expression: Expression,
+    to_signature: Callable[[Expression], Signature[Any]],
     visitor: StampingVisitor | None,
     append: bool,
     given: Headers,
-) -> Node:
+) -> Expression:
     """Return the node with stamps added to all its tasks and their callbacks.
 
     Args:
@@ -86,7 +86,7 @@ def stamp_node(
         append: Collect repeated values of a stamp in a list, instead of keeping the last one.
         given: The stamps for all tasks.
     """
-    return _Stamper(to_signature, visitor, append).stamp(node, _add_stamps(given, {}, append))
+    return _Stamper(to_signature, visitor, append).stamp(expression, _add_stamps(given, {}, append))
 
 
 class _NullVisitor(StampingVisitor):
@@ -104,53 +104,59 @@ class _Stamper:
     """
 
     def __init__(
-        self, to_signature: Callable[[Node], Signature[Any]], visitor: StampingVisitor | None, append: bool
+        self, to_signature: Callable[[Expression], Signature[Any]], visitor: StampingVisitor | None, append: bool
     ) -> None:
         self._to_signature = to_signature
         self._visitor = _NullVisitor() if visitor is None else visitor
         self._with_bodies = visitor is not None
         self._append = append
 
-    def stamp(self, node: Node, given: Headers) -> Node:
+    def stamp(self, expression: Expression, given: Headers) -> Expression:
         visitor = self._visitor
-        if isinstance(node, Leaf):
-            links = tuple(self._stamp_callback(link, given, visitor.on_callback) for link in node.links)
-            errlinks = tuple(self._stamp_callback(link, given, visitor.on_errback) for link in node.errlinks)
-            node, given = self._visit(replace(node, links=links, errlinks=errlinks), given, visitor.on_signature)
-            stamped: Node = replace(node, options=_stamp_options(node.options, given, self._append))
+        if isinstance(expression, Leaf):
+            links = tuple(self._stamp_callback(link, given, visitor.on_callback) for link in expression.links)
+            errlinks = tuple(self._stamp_callback(link, given, visitor.on_errback) for link in expression.errlinks)
+            expression, given = self._visit(
+                replace(expression, links=links, errlinks=errlinks), given, visitor.on_signature
+            )
+            stamped: Expression = replace(expression, options=_stamp_options(expression.options, given, self._append))
             return stamped
 
-        if isinstance(node, Chord):
-            return self._chord(node, given)
+        if isinstance(expression, Chord):
+            return self._chord(expression, given)
 
-        is_chain = isinstance(node, Chain)
+        is_chain = isinstance(expression, Chain)
         start = visitor.on_chain_start if is_chain else visitor.on_group_start
-        node, given = self._visit(node, given, start)
-        parts = tuple(self.stamp(part, given) for part in parts_of(node))
+        expression, given = self._visit(expression, given, start)
+        parts = tuple(self.stamp(part, given) for part in parts_of(expression))
         end = visitor.on_chain_end if is_chain else visitor.on_group_end
-        end(self._to_signature(node), **given)
-        return replace(node, steps=parts) if isinstance(node, Chain) else replace(node, members=parts)
+        end(self._to_signature(expression), **given)
+        return replace(expression, steps=parts) if isinstance(expression, Chain) else replace(expression, members=parts)
 
-    def _chord(self, node: Chord, given: Headers) -> Node:
+    def _chord(self, expression: Chord, given: Headers) -> Expression:
         visitor = self._visitor
-        _, given = self._visit(node, given, visitor.on_chord_header_start)
-        header = Group(tuple(self.stamp(member, given) for member in node.header.members), node.header.options)
-        node = replace(node, header=header)
-        visitor.on_chord_header_end(self._to_signature(node), **given)
+        _, given = self._visit(expression, given, visitor.on_chord_header_start)
+        header = Group(
+            tuple(self.stamp(member, given) for member in expression.header.members), expression.header.options
+        )
+        expression = replace(expression, header=header)
+        visitor.on_chord_header_end(self._to_signature(expression), **given)
         if not self._with_bodies:
-            return node
-        _, given = self._visit(node, given, visitor.on_chord_body)
-        return replace(node, body=self.stamp(node.body, given))
+            return expression
+        _, given = self._visit(expression, given, visitor.on_chord_body)
+        return replace(expression, body=self.stamp(expression.body, given))
 
-    def _stamp_callback(self, node: Node, given: Headers, hook: Callable[..., Headers | None]) -> Node:
-        node, given = self._visit(node, given, hook)
-        return self.stamp(node, given)
+    def _stamp_callback(
+        self, expression: Expression, given: Headers, hook: Callable[..., Headers | None]
+    ) -> Expression:
+        expression, given = self._visit(expression, given, hook)
+        return self.stamp(expression, given)
 
-    def _visit(self, node: Any, given: Headers, hook: Callable[..., Headers | None]) -> tuple[Any, Headers]:
+    def _visit(self, expression: Any, given: Headers, hook: Callable[..., Headers | None]) -> tuple[Any, Headers]:
         """Call a visitor method. Return the node, which the visitor may have changed, and its stamps."""
-        sig = self._to_signature(node)
+        sig = self._to_signature(expression)
         added = hook(sig, **given)
-        return sig.node, _add_stamps(given, added or {}, self._append)
+        return sig.expression, _add_stamps(given, added or {}, self._append)
 
 
 def _add_stamps(given: Mapping[str, Any], more: Mapping[str, Any], append: bool) -> Headers:

@@ -23,17 +23,17 @@ from celeriac._client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac._client.producer import Batch, current_batch
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import EncodeError
-from celeriac._core.model.workflows.canvas import Chord, Leaf, Node, apply_partial
+from celeriac._core.model.workflows.canvas import Chord, Expression, Leaf, apply_partial
 from celeriac._core.model.workflows.chords import ChordHeader
 from celeriac._core.model.workflows.derived_ids import DerivedIds
 from celeriac._core.rules.workflow.build import flatten, split_chord
 from celeriac._core.rules.workflow.start import StartAction, freeze_members, streamed_starts
-from celeriac.canvas.mapping import as_node, signature_if_task
+from celeriac.canvas.mapping import as_expression, signature_if_task
 from celeriac.canvas.results import build_result
 from celeriac.canvas.sending import (
     WORKFLOW_OPTIONS,
     add_to_parent_task,
-    check_node_options,
+    check_expression_options,
     new_cancel_scope,
     send_call,
     split_start_actions,
@@ -54,10 +54,10 @@ class HeaderSource:
 
     def __init__(self, parts: Iterator[Any]) -> None:
         self._parts = parts
-        self._members: list[Node] = []
+        self._members: list[Expression] = []
         self._error: BaseException | None = None
 
-    def __iter__(self) -> Iterator[Node]:
+    def __iter__(self) -> Iterator[Expression]:
         index = 0
         while index < len(self._members) or self._read_next():
             yield self._members[index]
@@ -67,7 +67,7 @@ class HeaderSource:
         if self._error is not None:  # a generator that has raised looks exhausted, which would cut the header short
             raise self._error
         try:
-            self._members.append(as_node(signature_if_task(next(self._parts))))
+            self._members.append(as_expression(signature_if_task(next(self._parts))))
         except StopIteration:
             return False
         except BaseException as error:
@@ -159,10 +159,10 @@ class _Outbox:
                 raise
 
 
-def _prepare_part(app: AppLike, part: Node, *, is_encrypted: bool) -> Node:
+def _prepare_part(app: AppLike, part: Expression, *, is_encrypted: bool) -> Expression:
     """Check what the header's iterator has yielded, and return it in the form in which it is sent."""
     if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
-        check_node_options(part, app)
+        check_expression_options(part, app)
         part = dump_workflow(app, part)
     if is_encrypted:
         return as_encrypted(part)
@@ -192,12 +192,12 @@ def stream_chord(
     app._celeriac.result_consumer.require_chords()
 
     header, _ = split_chord(chord)
-    members: list[Node] = []
+    members: list[Expression] = []
     is_encrypted = options.get("serializer") == "encrypted" or has_encrypted_task(app, (chord,))
     if is_encrypted:
         options = {**options, "serializer": "encrypted"}
 
-    def members_to_send() -> Iterator[Node]:
+    def members_to_send() -> Iterator[Expression]:
         parts = (_prepare_part(app, part, is_encrypted=is_encrypted) for part in source)
         flat_members = flatten(parts, header.options)
         for member in freeze_members(flat_members, DerivedIds.random(), app._celeriac.result_consumer.address()):

@@ -25,8 +25,8 @@ from celeriac._core.rules.options import ADDRESS
 from celeriac._core.rules.workflow.changes import count_tasks
 from celeriac.app.base import Celeriac
 from celeriac.canvas.chord_signature import build_header_group
-from celeriac.canvas.mapping import ObservedList, as_node
-from celeriac.canvas.sending import send_node
+from celeriac.canvas.mapping import ObservedList, as_expression
+from celeriac.canvas.sending import send_expression
 from celeriac.canvas.sources import add_source, rearrange
 from celery._attributes import derived, extends, undoable
 
@@ -74,9 +74,9 @@ def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
 
     def assign(self: Any, tasks: Iterable[Any]) -> None:
         parts = list(tasks)
-        nodes = tuple(map(as_node, parts))
+        nodes = tuple(map(as_expression, parts))
         own_parts = {id(part) for part in attribute.fget(self)}
-        rearrange(self, replace(self.node, **{field: build(nodes)}))
+        rearrange(self, replace(self.expression, **{field: build(nodes)}))
 
         # Each signature that is new in the workflow becomes a *source* of it, which means that later changes to the
         # signature also apply to the workflow. Its position is the number of tasks before it.
@@ -105,7 +105,7 @@ class _Signature:
 
     @wraps(_freeze)
     def freeze(self: Any, *args: Any, **options: Any) -> Any:
-        if not isinstance(self.node, Leaf):
+        if not isinstance(self.expression, Leaf):
             self._was_frozen = True
         return _freeze(self, *args, **options)
 
@@ -121,7 +121,7 @@ class _Signature:
     def reprcall(self: Any, *args: Any, **kwargs: Any) -> str:
         """Return the call as text, with further arguments."""
         args, kwargs, _ = self._merge(args, kwargs, force=True)
-        return repr(Signature.wrap_node(Leaf(self.task, args, kwargs), None))
+        return repr(Signature.wrap_expression(Leaf(self.task, args, kwargs), None))
 
     def append_to_list_option(self: Any, key: str, value: Any) -> Any:
         """Add a value to the list in an option, unless it is there, and return the value."""
@@ -137,9 +137,9 @@ class _Signature:
         """Stamp the callbacks and error callbacks of each task, but not the tasks."""
         for part in self.parts():
             part.stamp_links(visitor, append_stamps, **headers)
-        if isinstance(self.node, Leaf):
-            stamped = self.clone().stamp(visitor, append_stamps, **headers).node
-            self.set_node(replace(self.node, links=stamped.links, errlinks=stamped.errlinks))
+        if isinstance(self.expression, Leaf):
+            stamped = self.clone().stamp(visitor, append_stamps, **headers).expression
+            self.set_expression(replace(self.expression, links=stamped.links, errlinks=stamped.errlinks))
 
 
 @extends(chain)
@@ -153,7 +153,7 @@ class _Chain:
         The keyword arguments usually go to the first task. But Celery turns a chain that begins with a group into a
         chord, and calling a chord takes them as call options. The same is done here.
         """
-        steps = self.node.steps
+        steps = self.expression.steps
         if steps and not isinstance(steps[0], Leaf):
             return self.apply_async(args, **kwargs)
         return self.apply_async(args, kwargs)
@@ -180,7 +180,7 @@ class _Chunks:
         As in Celery, the group does not get a queue, exchange or routing key that was set on the chunks. It keeps them
         only if the chunks are expanded (`_is_expanded`).
         """
-        node = self.node
+        node = self.expression
         if any(map(node.options.get, ADDRESS)) and not _is_expanded(self):
             warn_no_effect(
                 "as in Celery, a queue that is set on chunks has no effect outside a workflow; use "
@@ -226,8 +226,8 @@ class _Chord:
 
     @chord.body.setter  # type: ignore[attr-defined, untyped-decorator]
     def body(self: Any, body: Mapping[str, Any] | None) -> None:
-        rearrange(self, replace(self.node, body=Chain() if body is None else as_node(body)))
-        add_source(self, body, position=count_tasks(self.node.header))
+        rearrange(self, replace(self.expression, body=Chain() if body is None else as_expression(body)))
+        add_source(self, body, position=count_tasks(self.expression.header))
 
     def apply(
         self: Any, args: Any = None, kwargs: Any = None, propagate: bool = True, body: Any = None, **options: Any
@@ -248,7 +248,7 @@ class _Chord:
 def _send_map(self: Any, args: Any = None, kwargs: Any = None, route_name: Any = None, **options: Any) -> Any:
     """Send a map by itself. As in Celery, only then does it follow the routes of its task."""
     options["route_name"] = route_name or self.kwargs["task"]["task"]
-    return send_node(self.node, self.app, args or (), kwargs or {}, options)
+    return send_expression(self.expression, self.app, args or (), kwargs or {}, options)
 
 
 for _map in (xmap, xstarmap):

@@ -20,11 +20,11 @@ from msgspec.structs import replace
 
 from celeriac import Signature, chain, chord, group
 from celeriac._core.model.errors import DecodeError
-from celeriac._core.model.workflows.canvas import Leaf, Node
+from celeriac._core.model.workflows.canvas import Expression, Leaf
 from celeriac._core.rules.options import CHECKS
-from celeriac._core.wire.signatures import KEYS, node_of
+from celeriac._core.wire.signatures import KEYS, expression_of
 from celeriac.app.base import Celeriac
-from celeriac.canvas.mapping import REPAIR_HOOKS, NodeMapping
+from celeriac.canvas.mapping import REPAIR_HOOKS, ExpressionMapping
 from celeriac.canvas.primitives import collect_parts
 from celery._attributes import extends
 
@@ -32,12 +32,12 @@ _INVALID = "invalid_signature"
 """The option that holds the reason why a signature cannot be sent."""
 _NO_TASK = "<no task>"
 """The name in the node of a signature whose task is None."""
-_set_item, _get_item = NodeMapping.__setitem__, NodeMapping.__getitem__
+_set_item, _get_item = ExpressionMapping.__setitem__, ExpressionMapping.__getitem__
 _initialize, _from_dict = Signature.__init__, Signature.from_dict.__func__  # type: ignore[attr-defined]
 _initialize_chain = chain.__init__
 
 
-@extends(NodeMapping)
+@extends(ExpressionMapping)
 class _NodeMapping:
     def __setitem__(self: Any, key: str, value: Any) -> None:
         """Set a key. One that is not part of a signature stays on this object, and is neither cloned nor sent.
@@ -47,9 +47,11 @@ class _NodeMapping:
         # A signature without a task has the option `_INVALID`. Setting a task removes that option, and replacing the
         # options must not.
         if key == "task" and _lacks_task(self):
-            self.set_node(replace(self.node, options={k: v for k, v in self.node.options.items() if k != _INVALID}))
+            self.set_expression(
+                replace(self.expression, options={k: v for k, v in self.expression.options.items() if k != _INVALID})
+            )
         elif key == "options" and _lacks_task(self):
-            value = {**(value or {}), _INVALID: self.node.options[_INVALID]}
+            value = {**(value or {}), _INVALID: self.expression.options[_INVALID]}
         elif key == "subtask_type" and value == self.kind:
             return
         (_set_item if key in KEYS else dict.__setitem__)(self, key, value)
@@ -113,7 +115,7 @@ class _Signature:
 class _Chain:
     def __new__(cls: Any, *tasks: Any, **options: Any) -> Any:
         """Create a chain. As in Celery, one with a mock among its steps is a mock."""
-        made = NodeMapping.__new__(cls)
+        made = ExpressionMapping.__new__(cls)
         if not tasks or options or cls is not chain:
             return made
         steps = collect_parts(tasks) if len(tasks) == 1 and isinstance(tasks[0], Iterable) else tasks
@@ -145,15 +147,15 @@ def _unless_mocked(send: Callable[..., Any]) -> Callable[..., Any]:
     return apply_async
 
 
-def _lacks_task(signature: NodeMapping) -> bool:
-    return getattr(signature.node, "task", None) == _NO_TASK
+def _lacks_task(signature: ExpressionMapping) -> bool:
+    return getattr(signature.expression, "task", None) == _NO_TASK
 
 
 def _extra_items(mapping: Mapping[str, Any]) -> dict[str, Any]:
     return {key: mapping[key] for key in mapping if key not in KEYS}
 
 
-def _repair(given: Any, error: TypeError) -> Node:
+def _repair(given: Any, error: TypeError) -> Expression:
     """Return a node for a value that Celeriac has refused as a signature with `error`.
 
     - A mapping without a task keeps its other fields, and is invalid until a task is set.
@@ -163,11 +165,11 @@ def _repair(given: Any, error: TypeError) -> Node:
     fields = given if isinstance(given, Mapping) else {}
     if fields and not fields.get("task") and not fields.get("subtask_type"):
         with suppress(DecodeError):  # keep the other fields, because the task may be set later
-            node = node_of({**fields, "task": _NO_TASK})
-            return replace(node, options={**node.options, _INVALID: _Reason(str(error))})
+            expression = expression_of({**fields, "task": _NO_TASK})
+            return replace(expression, options={**expression.options, _INVALID: _Reason(str(error))})
     elif isinstance(fields.get("args"), Iterable):
         with suppress(DecodeError):
-            return node_of({**fields, "args": tuple(fields["args"])})
+            return expression_of({**fields, "args": tuple(fields["args"])})
     return Leaf(str(fields.get("task")), (), {}, {_INVALID: _Reason(str(error))})
 
 

@@ -41,7 +41,7 @@ from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import Clock, Serializer
 from celeriac._core.model.runs.context import Run, peek_run
 from celeriac._core.model.runs.run import ChordCounter, ResultPolicy, Runnable
-from celeriac._core.model.workflows.canvas import NODES, FollowingSteps, Node
+from celeriac._core.model.workflows.canvas import EXPRESSIONS, Expression, FollowingSteps
 from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.workflows.derived_ids import DerivedIds
 from celeriac._core.rules.workflow.build import concatenate, ends_in_group
@@ -59,7 +59,7 @@ from celeriac._core.wire.chords import (
 from celeriac._core.wire.result_formats import ResultFormats
 from celeriac._core.wire.serialization.encryption import WITHOUT_KEYS
 from celeriac._core.wire.serialization.unset import UNSET_BYTES, without_marks
-from celeriac._core.wire.signatures import iter_task_ids, node_of, plain
+from celeriac._core.wire.signatures import expression_of, iter_task_ids, plain
 
 R = TypeVar("R")
 
@@ -216,7 +216,7 @@ class ChordPosition(Struct, frozen=True):
 class NextStep(Struct, frozen=True):
     """The next step of a workflow and the steps after it."""
 
-    node: Node
+    node: Expression
     rest: FollowingSteps
 
 
@@ -229,7 +229,7 @@ class HeaderOutcome(Struct, frozen=True, gc=False):
 
 def chord_position(task_id: str, group_id: str, index: object, chord: Any, reply_to: str = "") -> ChordPosition:
     """Return the chord position given by a message or signature. Raises DecodeError if the body is invalid."""
-    body = node_of(chord)
+    body = expression_of(chord)
     following: FollowingSteps = (body,)
     if "chain" in body.options:
         rest: FollowingSteps = body.options["chain"] or ()
@@ -253,8 +253,8 @@ def resolve_next_step(following: FollowingSteps) -> NextStep:
     return NextStep(node, rest)
 
 
-def _node(step: Any) -> Node:
-    return step if isinstance(step, NODES) else node_of(step)
+def _node(step: Any) -> Expression:
+    return step if isinstance(step, EXPRESSIONS) else expression_of(step)
 
 
 def skipped_positions(signatures: Iterable[Any], reply_to: str) -> Iterator[ChordPosition]:

@@ -27,7 +27,7 @@ from celeriac._core.model.message import PRIORITY_MAX
 from celeriac._core.model.runs.streams import STREAMS_PROPERTY
 from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.model.times.iso import parse_iso
-from celeriac._core.model.workflows.canvas import NODES, as_signatures
+from celeriac._core.model.workflows.canvas import EXPRESSIONS, as_signatures
 from celeriac._core.rules.guesses import meanings_of
 
 _CALL_PARAMETERS = CALL_OPTIONS | {"args", "kwargs"}
@@ -465,7 +465,7 @@ def _check_limit(name: str, value: Any) -> None:
 
 def _check_links(name: str, value: Any) -> None:
     for signature in as_signatures(value):
-        if isinstance(signature, NODES):
+        if isinstance(signature, EXPRESSIONS):
             continue
         if not isinstance(signature, (dict, Mapping)) or not isinstance(signature.get("task"), str):
             raise TypeError(f"{name}={signature!r} is not a signature; give task.s(...) or a list of signatures")

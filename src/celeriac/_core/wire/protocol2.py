@@ -42,7 +42,7 @@ from celeriac._core.model.ports import Serializer
 from celeriac._core.model.runs.shield import shielded
 from celeriac._core.model.stores.blobs import BLOB
 from celeriac._core.model.times.iso import format_iso
-from celeriac._core.model.workflows.canvas import NODES, Leaf
+from celeriac._core.model.workflows.canvas import EXPRESSIONS, Leaf
 from celeriac._core.wire import protocol1
 from celeriac._core.wire.envelope_parts import split_json_object
 from celeriac._core.wire.headers import (
@@ -257,7 +257,7 @@ _last_chord: tuple[object, bytes] = (None, NO_LINKS)
 def _chord_links(call: Call) -> bytes | None:
     """Return the end of the JSON body, from the links on, of a call whose only link is a chord.
 
-    The encoding is cached by the identity of the chord, which is safe only for the immutable classes in `NODES`. For a
+    The encoding is cached by the identity of the chord, which is safe only for the immutable classes in `EXPRESSIONS`. For a
     chord in another form, such as a dict that its owner may change, return None.
     """
     global _last_chord
@@ -266,7 +266,7 @@ def _chord_links(call: Call) -> bytes | None:
     if chord is known:
         return encoded
 
-    if not isinstance(chord, NODES):
+    if not isinstance(chord, EXPRESSIONS):
         return None
 
     try:

@@ -18,12 +18,12 @@ from typing import Any, Union
 from celeriac._core.model.errors import DecodeError, EncodeError
 from celeriac._core.model.workflows.canvas import (
     E_NESTED,
-    NODES,
+    EXPRESSIONS,
     Chain,
     Chord,
+    Expression,
     Group,
     Leaf,
-    Node,
     add_error_link,
     add_link,
     apply_partial,
@@ -47,67 +47,73 @@ The last two stand for maps. A map is written with None, as in Celery, whose wor
 """
 
 
-def mapping_of(node: Node) -> dict[str, Any]:
+def mapping_of(expression: Expression) -> dict[str, Any]:
     """Convert a node to a signature dict made of plain dicts and lists, apart from the user's own values.
 
     Raises:
         EncodeError: The node is nested too deeply.
     """
     try:
-        return _mapping_of(node)
+        return _mapping_of(expression)
     except RecursionError:
         raise EncodeError(E_NESTED) from None
 
 
-def _mapping_of(node: Node) -> dict[str, Any]:
-    options = {**node.options}
+def _mapping_of(expression: Expression) -> dict[str, Any]:
+    options = {**expression.options}
     if "chain" in options and options["chain"] is not None:
         options["chain"] = [*map(_plain, options["chain"])]
     if "chord" in options and options["chord"] is not None:
         options["chord"] = _plain(options["chord"])
 
-    if isinstance(node, Leaf):
-        if node.links:
-            options["link"] = [_mapping_of(link) for link in node.links]
-        if node.errlinks:
-            options["link_error"] = [_mapping_of(link) for link in node.errlinks]
+    if isinstance(expression, Leaf):
+        if expression.links:
+            options["link"] = [_mapping_of(link) for link in expression.links]
+        if expression.errlinks:
+            options["link_error"] = [_mapping_of(link) for link in expression.errlinks]
         return {
-            "task": node.task,
-            "args": [*node.args],
-            "kwargs": {**node.kwargs},
+            "task": expression.task,
+            "args": [*expression.args],
+            "kwargs": {**expression.kwargs},
             "options": options,
             "subtask_type": None,
-            "immutable": node.immutable,
+            "immutable": expression.immutable,
         }
 
-    if isinstance(node, Chord):
-        parts: dict[str, Any] = {"kwargs": {}, "header": _mapping_of(node.header), "body": _mapping_of(node.body)}
-        if isinstance(node.body, Chain):
-            _expose_errbacks(node.body, parts["body"]["options"])
-        _expose_errbacks(node, options)
+    if isinstance(expression, Chord):
+        parts: dict[str, Any] = {
+            "kwargs": {},
+            "header": _mapping_of(expression.header),
+            "body": _mapping_of(expression.body),
+        }
+        if isinstance(expression.body, Chain):
+            _expose_errbacks(expression.body, parts["body"]["options"])
+        _expose_errbacks(expression, options)
         # The chord's options repeat the id of its header. `_chord_of` removes that copy again.
-        if "task_id" in node.header.options:
-            options = {"task_id": node.header.options["task_id"], **options}
-        return _mapping("celery.chord", [], parts, options, "chord", node.immutable)
+        if "task_id" in expression.header.options:
+            options = {"task_id": expression.header.options["task_id"], **options}
+        return _mapping("celery.chord", [], parts, options, "chord", expression.immutable)
 
-    kind, members = ("chain", node.steps) if isinstance(node, Chain) else ("group", node.members)
+    kind, members = ("chain", expression.steps) if isinstance(expression, Chain) else ("group", expression.members)
     tasks = {"tasks": [_mapping_of(part) for part in members]}
-    return _mapping(f"celery.{kind}", [], tasks, options, kind, node.immutable)
+    return _mapping(f"celery.{kind}", [], tasks, options, kind, expression.immutable)
 
 
-def _expose_errbacks(node: Chain | Chord, options: dict[str, Any]) -> None:
+def _expose_errbacks(expression: Chain | Chord, options: dict[str, Any]) -> None:
     """Add the error callbacks that apply to a whole chain or chord to `options`, the options of its signature dict.
 
     In a node, only the leaves hold error callbacks. But when a chord fails and its body is a chain or a chord, Celery's
     workers look for them only in the options of that body, so they are repeated there. When Celeriac reads them back,
     it adds them to leaves that already have them, which changes nothing.
     """
-    last: Node = node
+    last: Expression = expression
     while isinstance(last, (Chain, Chord)) and parts_of(last):
         last = parts_of(last)[-1]
     if isinstance(last, Leaf):
         # An error callback belongs to the whole node if every step has it, so that adding it again changes nothing.
-        shared = [_mapping_of(errback) for errback in last.errlinks if add_error_link(node, errback) == node]
+        shared = [
+            _mapping_of(errback) for errback in last.errlinks if add_error_link(expression, errback) == expression
+        ]
         if shared:
             options["link_error"] = shared
 
@@ -116,15 +122,15 @@ def _mapping(*values: Any) -> dict[str, Any]:
     return dict(zip(KEYS, values, strict=True))
 
 
-def plain(signature: Union[Node, Mapping[str, Any]]) -> Mapping[str, Any]:
+def plain(signature: Union[Expression, Mapping[str, Any]]) -> Mapping[str, Any]:
     """Convert a signature in any form to one that every serializer accepts. A plain dict is returned as is."""
-    if isinstance(signature, NODES):
+    if isinstance(signature, EXPRESSIONS):
         return mapping_of(signature)
     return _plain(signature)
 
 
-def _plain(signature: Union[Node, Mapping[str, Any]]) -> Mapping[str, Any]:
-    if isinstance(signature, NODES):
+def _plain(signature: Union[Expression, Mapping[str, Any]]) -> Mapping[str, Any]:
+    if isinstance(signature, EXPRESSIONS):
         return _mapping_of(signature)
     if type(signature) is dict:
         return signature
@@ -132,7 +138,7 @@ def _plain(signature: Union[Node, Mapping[str, Any]]) -> Mapping[str, Any]:
     return dict(signature if reduce is None else reduce(signature))
 
 
-def plain_list(signatures: Sequence[Union[Node, Mapping[str, Any]]] | None) -> list[Mapping[str, Any]] | None:
+def plain_list(signatures: Sequence[Union[Expression, Mapping[str, Any]]] | None) -> list[Mapping[str, Any]] | None:
     """Convert a list of signatures to a form that every serializer accepts."""
     try:
         return None if signatures is None else [*map(_plain, signatures)]
@@ -140,20 +146,20 @@ def plain_list(signatures: Sequence[Union[Node, Mapping[str, Any]]] | None) -> l
         raise EncodeError(E_NESTED) from None
 
 
-def node_of(signature: object) -> Node:
+def expression_of(signature: object) -> Expression:
     """Convert a signature to a node. Raise `DecodeError` if it is not a valid signature."""
-    node = getattr(signature, "node", None)
-    if isinstance(node, NODES):
-        return node
+    expression = getattr(signature, "node", None)
+    if isinstance(expression, EXPRESSIONS):
+        return expression
     try:
-        return _node_of(signature)
+        return _expression_of(signature)
     except RecursionError:
         raise DecodeError("a signature is nested too deeply") from None
     except (TypeError, ValueError) as exc:  # unexpected types inside: the message is at fault, not this process
         raise DecodeError(f"a signature cannot be understood: {exc}") from None
 
 
-def _node_of(signature: object) -> Node:
+def _expression_of(signature: object) -> Expression:
     if type(signature) is not dict and not isinstance(signature, Mapping):
         raise DecodeError(f"a signature is a mapping with the key 'task', not a {type(signature).__name__}")
     kind = signature.get("subtask_type")
@@ -166,74 +172,78 @@ def _node_of(signature: object) -> Node:
     immutable = bool(signature.get("immutable"))
     own = {name: value for name, value in options.items() if name not in _NOT_OPTIONS}
 
-    node: Node
+    expression: Expression
     if kind in _LEAF_KINDS:
         name = signature.get("task")
         if not isinstance(name, str) or not name:
             raise DecodeError(f"a signature needs a task name under 'task', got {str(name)[:60]!r}")
-        node = Leaf(name, tuple(args), kwargs, own, immutable)
+        expression = Leaf(name, tuple(args), kwargs, own, immutable)
     elif kind in ("chain", "group"):
-        node = _chain_or_group_of(kind, args, kwargs, own, immutable)
+        expression = _chain_or_group_of(kind, args, kwargs, own, immutable)
     elif kind == "chord":
-        node = _chord_of(args, kwargs, own, immutable)
+        expression = _chord_of(args, kwargs, own, immutable)
     elif kind == "chunks":
-        node = _chunks_of(kwargs, own)
+        expression = _chunks_of(kwargs, own)
     else:
         raise DecodeError(f"a signature has the unknown type {str(kind)[:60]!r}")
 
     # If `own` has lost no key, the options have no callbacks.
-    return with_links(node, options) if len(own) != len(options) else node
+    return with_links(expression, options) if len(own) != len(options) else expression
 
 
 def _chain_or_group_of(
     kind: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any], immutable: bool
-) -> Node:
-    parts = tuple(node_of(part) for part in _part(kwargs, "tasks", Sequence))
-    node = Chain(parts, options, immutable) if kind == "chain" else Group(parts, options, immutable)
+) -> Expression:
+    parts = tuple(expression_of(part) for part in _part(kwargs, "tasks", Sequence))
+    expression = Chain(parts, options, immutable) if kind == "chain" else Group(parts, options, immutable)
     # Arguments of the whole signature apply to a chain's first step, or to each member of a group.
     more = {name: value for name, value in kwargs.items() if name != "tasks"}
-    return apply_partial(node, tuple(args), more) if args or more else node
+    return apply_partial(expression, tuple(args), more) if args or more else expression
 
 
-def _chord_of(args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any], immutable: bool) -> Node:
+def _chord_of(args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any], immutable: bool) -> Expression:
     header = kwargs.get("header")
     body = kwargs.get("body")
-    group = Group(tuple(node_of(part) for part in header)) if isinstance(header, (list, tuple)) else node_of(header)
+    group = (
+        Group(tuple(expression_of(part) for part in header))
+        if isinstance(header, (list, tuple))
+        else expression_of(header)
+    )
     if not isinstance(group, Group):
         group = Group((group,))
     if options.get("task_id") == group.options.get("task_id"):  # the id belongs to the header, not the body
         options.pop("task_id", None)
-    node = Chord(group, Chain() if body is None else node_of(body), options, immutable)
-    return apply_partial(node, tuple(args), _part(kwargs, "kwargs", Mapping))
+    expression = Chord(group, Chain() if body is None else expression_of(body), options, immutable)
+    return apply_partial(expression, tuple(args), _part(kwargs, "kwargs", Mapping))
 
 
-def _chunks_of(kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> Node:
+def _chunks_of(kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> Expression:
     size = kwargs.get("n")
     if not isinstance(size, int) or size < 1:
         raise DecodeError(f"chunks need a positive size under 'n', got {str(size)[:60]!r}")
-    return chunked(node_of(kwargs.get("task")), _part(kwargs, "it", Sequence), size, options)
+    return chunked(expression_of(kwargs.get("task")), _part(kwargs, "it", Sequence), size, options)
 
 
-def mapped(task: Node, it: Iterable[Any], *, starred: bool, options: Mapping[str, Any]) -> Leaf:
+def mapped(task: Expression, it: Iterable[Any], *, starred: bool, options: Mapping[str, Any]) -> Leaf:
     """Build one call that runs `task` on each item in turn. If `starred`, each item is unpacked as arguments."""
     kwargs = {"task": mapping_of(task), "it": list(it)}
     return Leaf("celery.starmap" if starred else "celery.map", (), kwargs, options, immutable=True)
 
 
-def chunked(task: Node, it: Iterable[Any], size: int, options: Mapping[str, Any]) -> Group:
+def chunked(task: Expression, it: Iterable[Any], size: int, options: Mapping[str, Any]) -> Group:
     """Build a group of starmap calls with at most `size` items each."""
     items = iter(it)
     chunks = iter(lambda: list(islice(items, size)), [])
     return Group(tuple(mapped(task, chunk, starred=True, options={}) for chunk in chunks), options)
 
 
-def with_links(node: Node, options: Mapping[str, Any]) -> Node:
+def with_links(expression: Expression, options: Mapping[str, Any]) -> Expression:
     """Return the node with the `link` and `link_error` callbacks in `options` added. May raise `DecodeError`."""
     for callback in as_signatures(options.get("link")):
-        node = add_link(node, node_of(callback))
+        expression = add_link(expression, expression_of(callback))
     for errback in as_signatures(options.get("link_error")):
-        node = add_error_link(node, node_of(errback))
-    return node
+        expression = add_error_link(expression, expression_of(errback))
+    return expression
 
 
 def _part(signature: Mapping[str, Any], name: str, kind: Any) -> Any:

@@ -1,7 +1,7 @@
 """Checking the members of `durable.call`, and building their messages.
 
 A durable task uses `durable.call` to send one task, or a group of tasks, and wait for their outcomes. It is then their
-*caller*, and each of these tasks is a *member* of the call. A `Node` is any signature, and a `Leaf` is that of one task.
+*caller*, and each of these tasks is a *member* of the call. A `Expression` is any signature, and a `Leaf` is that of one task.
 
 A member is one task with one message, so sending it again repeats nothing but that task. This is why a chain, a chord
 and a task that replaces itself cannot be members: their retry would repeat the parts that had succeeded.
@@ -30,7 +30,7 @@ from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.marks.durable import CALLER_HEADER, NOTIFY_TASK, STORE_HEADER, Caller, describe_shared_member
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 from celeriac._core.model.message import Message
-from celeriac._core.model.workflows.canvas import Chord, Group, Leaf, Node, add_error_link, tasks_of
+from celeriac._core.model.workflows.canvas import Chord, Expression, Group, Leaf, add_error_link, tasks_of
 from celeriac._core.model.workflows.derived_ids import DerivedIds
 from celeriac._core.rules.workflow.build import concatenate, flat_members
 from celeriac._core.rules.workflow.start import freeze, options_of, starts
@@ -40,10 +40,10 @@ from celeriac._core.wire.serialization.serializers import by_content_type
 from celeriac._features.durable.journals.call_outcomes import store_digest
 from celeriac._features.durable.repeats import checksum_of
 from celeriac._features.durable.step_values import codecs_of
-from celeriac.canvas.sending import check_node_options, split_start_actions
+from celeriac.canvas.sending import check_expression_options, split_start_actions
 
 
-def members_of(node: Node) -> tuple[Leaf, ...]:
+def members_of(node: Expression) -> tuple[Leaf, ...]:
     """Return the tasks of a group, or any other task as the only member.
 
     Raises:
@@ -52,7 +52,7 @@ def members_of(node: Node) -> tuple[Leaf, ...]:
     return tuple(map(_as_member, flat_members(node) if isinstance(node, Group) else (node,)))
 
 
-def _as_member(node: Node) -> Leaf:
+def _as_member(node: Expression) -> Leaf:
     if isinstance(node, Leaf):
         return node
 
@@ -92,9 +92,9 @@ def check_options(app: AppLike, member: Leaf, *, has_timeout: bool) -> None:
         )
 
 
-def check_call(app: AppLike, node: Node) -> None:
+def check_call(app: AppLike, node: Expression) -> None:
     """Raise the errors of `apply_async` for a signature that cannot be sent."""
-    check_node_options(node, app)
+    check_expression_options(node, app)
     dump_workflow(app, node)
 
 
@@ -157,7 +157,7 @@ def _options_like(task: TaskLike, fields: RequestFields) -> dict[str, Any]:
     }
 
 
-def _with_notification(node: Node, task: TaskLike, fields: RequestFields, caller: Caller) -> Node:
+def _with_notification(node: Expression, task: TaskLike, fields: RequestFields, caller: Caller) -> Expression:
     options = _options_like(task, fields)
     options["headers"][CALLER_HEADER] = [*caller]
     options["headers"][STORE_HEADER] = store_digest(task.app)
@@ -167,17 +167,17 @@ def _with_notification(node: Node, task: TaskLike, fields: RequestFields, caller
     return add_error_link(concatenate(node, on_success), on_failure)
 
 
-def result_as_annotated(app: AppLike, node: Node, value: Any) -> Any:
+def result_as_annotated(app: AppLike, node: Expression, value: Any) -> Any:
     """Give the result of a call the return types of its tasks. Raises ValueError if it does not fit."""
     return _converted(app, node, value, Codec.load)
 
 
-def dump_result(app: AppLike, node: Node, value: Any, transmit: Transmit) -> Any:
+def dump_result(app: AppLike, node: Expression, value: Any, transmit: Transmit) -> Any:
     """Return the data from which `result_as_annotated` rebuilds a result. Raises EncodeError."""
     return _converted(app, node, value, partial(Codec.dump_if_fitting, transmit=transmit))
 
 
-def _converted(app: AppLike, node: Node, value: Any, convert: Callable[[Codec, Any], Any]) -> Any:
+def _converted(app: AppLike, node: Expression, value: Any, convert: Callable[[Codec, Any], Any]) -> Any:
     if isinstance(node, Leaf):
         task = app.tasks.get(node.task)
         codec = None if task is None else codecs_of(getattr(task, "run", None)).value

@@ -34,7 +34,7 @@ from celeriac._core.model.message import Depth, Message, WaitingState
 from celeriac._core.model.ports.transfer import StoredChord
 from celeriac._core.model.states import REVOKED
 from celeriac._core.model.stores.blobs import BLOB
-from celeriac._core.model.workflows.canvas import Chain, Chord, Leaf, Node, apply_partial, parts_of
+from celeriac._core.model.workflows.canvas import Chain, Chord, Expression, Leaf, apply_partial, parts_of
 from celeriac._core.model.workflows.chords import HeaderResult
 from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac._core.runtime.batches import batched
@@ -43,7 +43,7 @@ from celeriac._core.wire.protocol2 import decode_request
 from celeriac._core.wire.result_formats import ResultFormats
 from celeriac._core.wire.serialization.encryption import WITHOUT_KEYS
 from celeriac._core.wire.serialization.serializers import RUNS_CODE, PickleSerializer
-from celeriac._core.wire.signatures import node_of
+from celeriac._core.wire.signatures import expression_of
 from celeriac._features.durable.journals.index import scan_index, unfinished_journals
 from celeriac._features.durable.journals.messages import without_spent_timers
 from celeriac._features.durable.journals.store import StoredJournal
@@ -359,14 +359,14 @@ def _with_results(body: Leaf, values: list[object]) -> Leaf:
 def _later_calls(request: RequestFields, tasks: Mapping[str, TaskLike]) -> Iterator[Leaf]:
     """Yield the calls that a request leads to. Raises DecodeError."""
     for signature in filter(None, (*(request.callbacks or ()), *(request.chain or ()), request.chord)):
-        yield from _calls_in(_after_result(node_of(signature)), tasks)
+        yield from _calls_in(_after_result(expression_of(signature)), tasks)
     for errback in request.errbacks or ():
-        yield from _calls_in(_after_failure(node_of(errback), tasks), tasks)
+        yield from _calls_in(_after_failure(expression_of(errback), tasks), tasks)
     if request.task in MAP_TASKS:
         yield from calls_of_map(request.task, request.kwargs)
 
 
-def _calls_in(node: Node, tasks: Mapping[str, TaskLike]) -> Iterator[Leaf]:
+def _calls_in(node: Expression, tasks: Mapping[str, TaskLike]) -> Iterator[Leaf]:
     if isinstance(node, Leaf):
         yield node
         for link in node.links:
@@ -379,11 +379,11 @@ def _calls_in(node: Node, tasks: Mapping[str, TaskLike]) -> Iterator[Leaf]:
         yield from _calls_in(called, tasks)
 
 
-def _after_result(node: Node) -> Node:
+def _after_result(node: Expression) -> Expression:
     return apply_partial(node, (_RESULT,))
 
 
-def _after_failure(errback: Node, tasks: Mapping[str, TaskLike]) -> Node:
+def _after_failure(errback: Expression, tasks: Mapping[str, TaskLike]) -> Expression:
     """An error callback gets the request, the error and the traceback, or else the failed task's id."""
     takes_errors = (
         isinstance(errback, Leaf) and errback.task in tasks and tasks[errback.task]._celeriac.takes_errors(errback)

@@ -18,12 +18,12 @@ from typing import Any, Union
 from msgspec import Struct
 
 from celeriac._core.model.message import Priority, Routing
-from celeriac._core.model.workflows.canvas import Node
+from celeriac._core.model.workflows.canvas import Expression
 
 Signature = Mapping[str, Any]
 """A signature in its wire form: ``task, args, kwargs, options, subtask_type, immutable``."""
 
-Linked = Union[Signature, Node]
+Linked = Union[Signature, Expression]
 """A callback or chain step. Encoding converts a node to its wire form."""
 
 

@@ -30,9 +30,9 @@ class Leaf(Struct, frozen=True):
     """Call options. They include `task_id` once the workflow is frozen, and never `link` or `link_error`."""
     immutable: bool = False
     """Whether earlier results and arguments that are added later are ignored."""
-    links: tuple[Node, ...] = ()
+    links: tuple[Expression, ...] = ()
     """Success callbacks, which receive the result as their first argument."""
-    errlinks: tuple[Node, ...] = ()
+    errlinks: tuple[Expression, ...] = ()
     """Error callbacks."""
 
 
@@ -42,7 +42,7 @@ class Chain(Struct, frozen=True):
     A step is never a chain itself. Only the last step may end in a group, because a group with a successor is a chord.
     """
 
-    steps: tuple[Node, ...] = ()
+    steps: tuple[Expression, ...] = ()
     options: Mapping[str, Any] = {}
     """Options for the first step, except `task_id`, which belongs to the last."""
     immutable: bool = False
@@ -51,7 +51,7 @@ class Chain(Struct, frozen=True):
 class Group(Struct, frozen=True):
     """Members that run in parallel."""
 
-    members: tuple[Node, ...] = ()
+    members: tuple[Expression, ...] = ()
     options: Mapping[str, Any] = {}
     """Options for every member, except `task_id`, which is the id of the group."""
     immutable: bool = False
@@ -65,14 +65,14 @@ class Chord(Struct, frozen=True):
 
     header: Group
     """The header group. Its `task_id` is the id under which the header results are counted."""
-    body: Node = Chain()
+    body: Expression = Chain()
     options: Mapping[str, Any] = {}
     """Options for every header member and, except for the start time, for the body. `task_id` belongs to the body."""
     immutable: bool = False
 
 
-Node = Union[Leaf, Chain, Group, Chord]
-NODES = (Leaf, Chain, Group, Chord)
+Expression = Union[Leaf, Chain, Group, Chord]
+EXPRESSIONS = (Leaf, Chain, Group, Chord)
 """The node classes, for `isinstance`."""
 
 FollowingSteps = Sequence[Any]
@@ -90,7 +90,7 @@ _CONFLICTS = {
 """For each option, the earlier options that it replaces because they control the same thing."""
 
 
-def merge_node_options(options: Mapping[str, Any], later: Mapping[str, Any]) -> Mapping[str, Any]:
+def merge_expression_options(options: Mapping[str, Any], later: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return `options` updated with `later`, keeping the node's group id and stamps.
 
     *Stamps* are the options that ``stamped_headers`` lists. An earlier option is dropped if it conflicts with a later
@@ -107,40 +107,47 @@ def merge_node_options(options: Mapping[str, Any], later: Mapping[str, Any]) -> 
 
 
 def apply_partial(
-    node: Node,
+    expression: Expression,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
     options: Mapping[str, Any] | None = None,
-) -> Node:
+) -> Expression:
     """Return the node with `args` prepended and with `kwargs` and `options` overriding its own.
 
     An immutable node takes only the options. A chain passes arguments to its first step, a group to every member, and a
     chord to its header.
     """
     if options:
-        node = replace(node, options=merge_node_options(node.options, options))
-    if node.immutable or not (args or kwargs):
-        return node
-    if isinstance(node, Leaf):
-        return replace(node, args=(*args, *node.args), kwargs={**node.kwargs, **kwargs} if kwargs else node.kwargs)
-    if isinstance(node, Chain):
-        return replace(node, steps=(*(apply_partial(step, args, kwargs) for step in node.steps[:1]), *node.steps[1:]))
-    if isinstance(node, Chord):
-        return replace(node, header=apply_partial(node.header, args, kwargs))
-    return replace(node, members=tuple(apply_partial(member, args, kwargs) for member in node.members))
+        expression = replace(expression, options=merge_expression_options(expression.options, options))
+    if expression.immutable or not (args or kwargs):
+        return expression
+    if isinstance(expression, Leaf):
+        return replace(
+            expression,
+            args=(*args, *expression.args),
+            kwargs={**expression.kwargs, **kwargs} if kwargs else expression.kwargs,
+        )
+    if isinstance(expression, Chain):
+        return replace(
+            expression,
+            steps=(*(apply_partial(step, args, kwargs) for step in expression.steps[:1]), *expression.steps[1:]),
+        )
+    if isinstance(expression, Chord):
+        return replace(expression, header=apply_partial(expression.header, args, kwargs))
+    return replace(expression, members=tuple(apply_partial(member, args, kwargs) for member in expression.members))
 
 
-def set_immutable(node: Node, immutable: bool) -> Node:
+def set_immutable(expression: Expression, immutable: bool) -> Expression:
     """Return the node with `immutable` set, also on every member of a group or chord header."""
-    if isinstance(node, Group):
-        members = tuple(set_immutable(member, immutable) for member in node.members)
-        return replace(node, immutable=immutable, members=members)
-    if isinstance(node, Chord):
-        return replace(node, immutable=immutable, header=set_immutable(node.header, immutable))
-    return replace(node, immutable=immutable)
+    if isinstance(expression, Group):
+        members = tuple(set_immutable(member, immutable) for member in expression.members)
+        return replace(expression, immutable=immutable, members=members)
+    if isinstance(expression, Chord):
+        return replace(expression, immutable=immutable, header=set_immutable(expression.header, immutable))
+    return replace(expression, immutable=immutable)
 
 
-def add_link(node: Node, callback: Node) -> Node:
+def add_link(expression: Expression, callback: Expression) -> Expression:
     """Return the node with a success callback added, unless it already has that callback.
 
     A chain passes the callback to its last step and a chord to its body. A group passes it to its first member and
@@ -149,25 +156,25 @@ def add_link(node: Node, callback: Node) -> Node:
     Raises:
         ValueError: The node is an empty chain or group.
     """
-    if isinstance(node, Leaf):
-        return node if callback in node.links else replace(node, links=(*node.links, callback))
+    if isinstance(expression, Leaf):
+        return expression if callback in expression.links else replace(expression, links=(*expression.links, callback))
 
-    _require_parts(node)
-    if isinstance(node, Chord):
-        if is_empty(node.body):
-            return replace(node, header=add_link(node.header, callback))
-        return replace(node, body=add_link(node.body, callback))
+    _require_parts(expression)
+    if isinstance(expression, Chord):
+        if is_empty(expression.body):
+            return replace(expression, header=add_link(expression.header, callback))
+        return replace(expression, body=add_link(expression.body, callback))
 
-    if isinstance(node, Chain):
-        at = max(index for index, step in enumerate(node.steps) if not is_empty(step))
-        return replace(node, steps=_exchanged(node.steps, at, add_link(node.steps[at], callback)))
+    if isinstance(expression, Chain):
+        at = max(index for index, step in enumerate(expression.steps) if not is_empty(step))
+        return replace(expression, steps=_exchanged(expression.steps, at, add_link(expression.steps[at], callback)))
 
-    at = min(index for index, member in enumerate(node.members) if not is_empty(member))
-    first = add_link(node.members[at], set_immutable(callback, True))
-    return replace(node, members=_exchanged(node.members, at, first))
+    at = min(index for index, member in enumerate(expression.members) if not is_empty(member))
+    first = add_link(expression.members[at], set_immutable(callback, True))
+    return replace(expression, members=_exchanged(expression.members, at, first))
 
 
-def add_error_link(node: Node, errback: Node, *, on_headers: bool = False) -> Node:
+def add_error_link(expression: Expression, errback: Expression, *, on_headers: bool = False) -> Expression:
     """Return the node with an error callback added.
 
     A chain adds it to every step and a group to every member. A chord adds it to the body, which fails when a header
@@ -176,36 +183,40 @@ def add_error_link(node: Node, errback: Node, *, on_headers: bool = False) -> No
     Raises:
         ValueError: The node is an empty chain or group.
     """
-    if isinstance(node, Leaf):
-        return node if errback in node.errlinks else replace(node, errlinks=(*node.errlinks, errback))
+    if isinstance(expression, Leaf):
+        return (
+            expression
+            if errback in expression.errlinks
+            else replace(expression, errlinks=(*expression.errlinks, errback))
+        )
 
-    _require_parts(node)
-    if isinstance(node, Chord):
-        has_body = not is_empty(node.body)
-        if (on_headers or not has_body) and not is_empty(node.header):
-            node = replace(node, header=add_error_link(node.header, errback, on_headers=on_headers))
+    _require_parts(expression)
+    if isinstance(expression, Chord):
+        has_body = not is_empty(expression.body)
+        if (on_headers or not has_body) and not is_empty(expression.header):
+            expression = replace(expression, header=add_error_link(expression.header, errback, on_headers=on_headers))
         if has_body:
-            node = replace(node, body=add_error_link(node.body, errback, on_headers=on_headers))
-        return node
+            expression = replace(expression, body=add_error_link(expression.body, errback, on_headers=on_headers))
+        return expression
 
-    parts = node.steps if isinstance(node, Chain) else node.members
+    parts = expression.steps if isinstance(expression, Chain) else expression.members
     parts = tuple(part if is_empty(part) else add_error_link(part, errback, on_headers=on_headers) for part in parts)
-    return replace(node, steps=parts) if isinstance(node, Chain) else replace(node, members=parts)
+    return replace(expression, steps=parts) if isinstance(expression, Chain) else replace(expression, members=parts)
 
 
-def parts_of(node: Node) -> tuple[Node, ...]:
+def parts_of(expression: Expression) -> tuple[Expression, ...]:
     """Return the direct children of a node, not including its callbacks."""
-    if isinstance(node, Leaf):
+    if isinstance(expression, Leaf):
         return ()
-    if isinstance(node, Chord):
-        return (node.header, node.body)
-    return node.steps if isinstance(node, Chain) else node.members
+    if isinstance(expression, Chord):
+        return (expression.header, expression.body)
+    return expression.steps if isinstance(expression, Chain) else expression.members
 
 
-def tasks_of(node: Node) -> list[Leaf]:
+def tasks_of(expression: Expression) -> list[Leaf]:
     """Return the tasks of a node in order, without callbacks."""
     tasks: list[Leaf] = []
-    stack = [node]
+    stack = [expression]
     while stack:
         part = stack.pop()
         if isinstance(part, Leaf):
@@ -215,48 +226,50 @@ def tasks_of(node: Node) -> list[Leaf]:
     return tasks
 
 
-def with_part(node: Node, at: int, part: Node) -> Node:
+def with_part(expression: Expression, at: int, part: Expression) -> Expression:
     """Return the node with the child at index `at` of `parts_of` replaced by `part`."""
-    if isinstance(node, Chain):
-        return replace(node, steps=_exchanged(node.steps, at, part))
-    if isinstance(node, Chord):
-        return replace(node, **{("header", "body")[at]: part})
-    assert isinstance(node, Group)
-    return replace(node, members=_exchanged(node.members, at, part))
+    if isinstance(expression, Chain):
+        return replace(expression, steps=_exchanged(expression.steps, at, part))
+    if isinstance(expression, Chord):
+        return replace(expression, **{("header", "body")[at]: part})
+    assert isinstance(expression, Group)
+    return replace(expression, members=_exchanged(expression.members, at, part))
 
 
-def with_tasks(node: Node, change: Callable[[Leaf], Leaf]) -> Node:
+def with_tasks(expression: Expression, change: Callable[[Leaf], Leaf]) -> Expression:
     """Return the node with `change` applied to each task, but not to callbacks."""
-    if isinstance(node, Leaf):
-        return change(node)
-    if isinstance(node, Chain):
-        return replace(node, steps=tuple(with_tasks(step, change) for step in node.steps))
-    if isinstance(node, Chord):
-        return replace(node, header=_members_changed(node.header, change), body=with_tasks(node.body, change))
-    return _members_changed(node, change)
+    if isinstance(expression, Leaf):
+        return change(expression)
+    if isinstance(expression, Chain):
+        return replace(expression, steps=tuple(with_tasks(step, change) for step in expression.steps))
+    if isinstance(expression, Chord):
+        return replace(
+            expression, header=_members_changed(expression.header, change), body=with_tasks(expression.body, change)
+        )
+    return _members_changed(expression, change)
 
 
 def _members_changed(group: Group, change: Callable[[Leaf], Leaf]) -> Group:
     return replace(group, members=tuple(with_tasks(member, change) for member in group.members))
 
 
-def is_empty(node: Node) -> bool:
+def is_empty(expression: Expression) -> bool:
     """Return whether the node contains no task."""
-    return not isinstance(node, Leaf) and all(is_empty(part) for part in parts_of(node))
+    return not isinstance(expression, Leaf) and all(is_empty(part) for part in parts_of(expression))
 
 
-def has_chord(node: Node) -> bool:
+def has_chord(expression: Expression) -> bool:
     """Return whether the node is or contains a chord."""
-    return isinstance(node, Chord) or any(map(has_chord, parts_of(node)))
+    return isinstance(expression, Chord) or any(map(has_chord, parts_of(expression)))
 
 
-def _require_parts(node: Chain | Group | Chord) -> None:
-    if is_empty(node):
-        what = type(node).__name__.lower()
+def _require_parts(expression: Chain | Group | Chord) -> None:
+    if is_empty(expression):
+        what = type(expression).__name__.lower()
         raise ValueError(f"an empty {what} runs nothing, so a callback on it would never be called; add tasks first")
 
 
-def _exchanged(parts: tuple[Node, ...], at: int, part: Node) -> tuple[Node, ...]:
+def _exchanged(parts: tuple[Expression, ...], at: int, part: Expression) -> tuple[Expression, ...]:
     return (*parts[:at], part, *parts[at + 1 :])
 
 

@@ -21,11 +21,11 @@ from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.marks.durable import NOTIFY_TASK, Caller, caller_of
 from celeriac._core.model.message import Head, Message
-from celeriac._core.model.workflows.canvas import Chain, Chord, Group, Leaf, Node, is_empty, parts_of
+from celeriac._core.model.workflows.canvas import Chain, Chord, Expression, Group, Leaf, is_empty, parts_of
 from celeriac._core.model.workflows.derived_ids import SEED_PROPERTY, block_of, in_same_block, is_derived, position_of
 from celeriac._core.monitoring.history.runs import WorkflowStep
 from celeriac._core.monitoring.history.workflows import WorkflowPosition
-from celeriac._core.wire.signatures import iter_task_ids, node_of
+from celeriac._core.wire.signatures import expression_of, iter_task_ids
 
 _NESTING_MAX = 200
 _KNOWN_MAX = 1000
@@ -201,7 +201,7 @@ def _end_of(signature: Any) -> _End:
     """
     group_id = None
     for _ in range(_NESTING_MAX):
-        node = signature if isinstance(signature, (Leaf, Chain, Chord, Group)) else node_of(signature)
+        node = signature if isinstance(signature, (Leaf, Chain, Chord, Group)) else expression_of(signature)
         options = node.options
         if options.get("chord") or options.get("chain"):
             signature = options.get("chord") or options["chain"][0]
@@ -240,12 +240,12 @@ class _Walk:
     def follow(self, signatures: Sequence[Any], after: tuple[str, ...]) -> tuple[str, ...]:
         """Collect signatures that run in sequence, and return the ids of the last tasks."""
         for signature in signatures:
-            node = node_of(signature)
+            node = expression_of(signature)
             # The body of a chord carries the steps after it.
             after = self.follow(list(reversed(node.options.get("chain") or ())), self._visit(node, after))
         return after
 
-    def _visit(self, node: Node, after: tuple[str, ...]) -> tuple[str, ...]:
+    def _visit(self, node: Expression, after: tuple[str, ...]) -> tuple[str, ...]:
         if isinstance(node, Leaf):
             task_id = node.options.get("task_id")
             if not isinstance(task_id, str):

@@ -17,16 +17,16 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac._core.model.workflows.canvas import Chain, FollowingSteps, Group, Node
+from celeriac._core.model.workflows.canvas import Chain, Expression, FollowingSteps, Group
 from celeriac._core.rules.workflow.start import Handle, NewId, StartAction, freeze, handle_of, starts
 
 
 class Links(Struct, frozen=True):
     """The workflow links of a message."""
 
-    callbacks: tuple[Node, ...] = ()
-    errbacks: tuple[Node, ...] = ()
-    next_step: tuple[Node, ...] = ()
+    callbacks: tuple[Expression, ...] = ()
+    errbacks: tuple[Expression, ...] = ()
+    next_step: tuple[Expression, ...] = ()
     """The next step of the chain. Empty if the task is the last step or not in a chain."""
     rest: FollowingSteps | None = None
     """The steps after the next one, in reverse order, as they were received."""
@@ -52,18 +52,18 @@ def after_success(links: Links, value: Any, new_id: NewId) -> SuccessActions:
     actions: list[StartAction] = []
     children: list[Handle] = []
 
-    def begin(node: Node, rest: FollowingSteps | None = None) -> None:
-        frozen = freeze(node, new_id, None, links.reply_to)
+    def begin(expression: Expression, rest: FollowingSteps | None = None) -> None:
+        frozen = freeze(expression, new_id, None, links.reply_to)
         actions.extend(starts(frozen, (value,), rest=rest))
         # The later steps of a chain are reachable from its first step.
         child = handle_of(frozen.steps[0] if isinstance(frozen, Chain) and frozen.steps else frozen)
         if child is not None:
             children.append(child)
 
-    together = [node for node in links.callbacks if not isinstance(node, Group)]
-    for node in links.callbacks:
-        if isinstance(node, Group) or len(together) == 1:
-            begin(node)
+    together = [expression for expression in links.callbacks if not isinstance(expression, Group)]
+    for expression in links.callbacks:
+        if isinstance(expression, Group) or len(together) == 1:
+            begin(expression)
     if len(together) > 1:
         begin(Group(tuple(together)))
 
@@ -74,7 +74,9 @@ def after_success(links: Links, value: Any, new_id: NewId) -> SuccessActions:
     return SuccessActions(callbacks, tuple(actions), tuple(children))
 
 
-def errback_starts(errbacks: Sequence[Node], failed_id: str, reply_to: str, new_id: NewId) -> tuple[StartAction, ...]:
+def errback_starts(
+    errbacks: Sequence[Expression], failed_id: str, reply_to: str, new_id: NewId
+) -> tuple[StartAction, ...]:
     """Return the actions that send error callbacks as one group, with the failed task's id as first argument."""
     if not errbacks:
         return ()

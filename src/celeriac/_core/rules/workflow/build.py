@@ -22,9 +22,9 @@ from celeriac._core.model.workflows.canvas import (
     E_NESTED,
     Chain,
     Chord,
+    Expression,
     Group,
     Leaf,
-    Node,
     apply_partial,
     is_empty,
     set_immutable,
@@ -36,55 +36,55 @@ _OF_THE_START = frozenset({"countdown", "eta"})
 """The options of a chord that delay only its header, because the body starts when the header has finished."""
 
 
-def chain_of(nodes: Iterable[Node]) -> Chain:
+def chain_of(expressions: Iterable[Expression]) -> Chain:
     """Combine nodes into one chain.
 
     Nested chains are flattened, groups of one are replaced by their member, empty nodes are dropped, and a group with a
     successor becomes a chord.
     """
-    steps: list[Node] = []
+    steps: list[Expression] = []
     may_have_groups = False
-    for node in nodes:
-        if isinstance(node, Leaf):
-            steps.append(node)
+    for expression in expressions:
+        if isinstance(expression, Leaf):
+            steps.append(expression)
         else:
-            steps += _as_steps(node)
+            steps += _as_steps(expression)
             may_have_groups = True
     return Chain(_joined(steps) if may_have_groups else tuple(steps))
 
 
-def new_chain(nodes: Sequence[Node]) -> Chain:
+def new_chain(expressions: Sequence[Expression]) -> Chain:
     """Build ``chain(*nodes)``.
 
     If it starts with a group of several members, the second node becomes the body of that group's chord before anything
     is simplified. So if the second node is a group of one, its result stays a list, as in Celery.
     """
-    if len(nodes) > 1 and not isinstance(nodes[0], Leaf):
-        first = _as_group(nodes[0])
+    if len(expressions) > 1 and not isinstance(expressions[0], Leaf):
+        first = _as_group(expressions[0])
         if first is not None and len(flat_members(first)) > 1:
-            nodes = (Chord(first, nodes[1]), *nodes[2:])
-    return chain_of(nodes)
+            expressions = (Chord(first, expressions[1]), *expressions[2:])
+    return chain_of(expressions)
 
 
-def _as_group(node: Node) -> Group | None:
+def _as_group(expression: Expression) -> Group | None:
     """Return the node as a group if it is a non-empty group, or a chord without a body; otherwise None."""
-    if isinstance(node, Chord) and is_empty(node.body):
-        node = split_chord(node)[0]
-    return node if isinstance(node, Group) and not is_empty(node) else None
+    if isinstance(expression, Chord) and is_empty(expression.body):
+        expression = split_chord(expression)[0]
+    return expression if isinstance(expression, Group) and not is_empty(expression) else None
 
 
-def _joined(steps: list[Node]) -> tuple[Node, ...]:
+def _joined(steps: list[Expression]) -> tuple[Expression, ...]:
     """Return the steps with each group and its successor combined into a chord."""
-    done: list[Node] = []  # in reverse
+    done: list[Expression] = []  # in reverse
     for step in reversed(steps):
-        node = step
-        if done and ends_in_group(node):
-            node = _followed(node, done.pop())
-        done.append(node)
+        expression = step
+        if done and ends_in_group(expression):
+            expression = _followed(expression, done.pop())
+        done.append(expression)
     return tuple(reversed(done))
 
 
-def _followed(step: Node, follower: Node) -> Node:
+def _followed(step: Expression, follower: Expression) -> Expression:
     """Make `follower` the chord body of the group that `step` ends in."""
     if isinstance(step, Chord):
         return replace(step, body=_followed(step.body, follower))
@@ -94,37 +94,39 @@ def _followed(step: Node, follower: Node) -> Node:
     return chain.steps[0] if len(chain.steps) == 1 else chain
 
 
-def ends_in_group(node: Node) -> bool:
+def ends_in_group(expression: Expression) -> bool:
     """Return whether the node ends in a group, so that a successor needs a chord to wait for all members."""
-    while not isinstance(node, (Leaf, Group)):
-        if isinstance(node, Chord):
-            node = node.header if is_empty(node.body) else node.body
+    while not isinstance(expression, (Leaf, Group)):
+        if isinstance(expression, Chord):
+            expression = expression.header if is_empty(expression.body) else expression.body
         else:
-            steps = strip_empty_group(node).steps
+            steps = strip_empty_group(expression).steps
             if not steps:
                 return False
-            node = steps[-1]
-    return isinstance(node, Group)
+            expression = steps[-1]
+    return isinstance(expression, Group)
 
 
-def with_final_group_options(node: Node, options: Mapping[str, Any]) -> Node:
+def with_final_group_options(expression: Expression, options: Mapping[str, Any]) -> Expression:
     """Return the node with these options on the first and the last member of the group that it ends in.
 
     The node must be frozen, which means that it has its ids and that its groups are flattened.
     """
-    if isinstance(node, Chord):
-        return replace(node, body=with_final_group_options(node.body, options))
-    if isinstance(node, Chain) and node.steps:
-        return replace(node, steps=(*node.steps[:-1], with_final_group_options(node.steps[-1], options)))
-    if isinstance(node, Group) and node.members:
-        members = list(node.members)
+    if isinstance(expression, Chord):
+        return replace(expression, body=with_final_group_options(expression.body, options))
+    if isinstance(expression, Chain) and expression.steps:
+        return replace(
+            expression, steps=(*expression.steps[:-1], with_final_group_options(expression.steps[-1], options))
+        )
+    if isinstance(expression, Group) and expression.members:
+        members = list(expression.members)
         for index in {0, len(members) - 1}:
             members[index] = apply_partial(members[index], options=options)
-        return replace(node, members=tuple(members))
-    return node
+        return replace(expression, members=tuple(members))
+    return expression
 
 
-def concatenate(left: Node, right: Node) -> Node:
+def concatenate(left: Expression, right: Expression) -> Expression:
     """Return `left` followed by `right`: a chain, or a chord with the rest as its body if it starts with a group.
 
     A group on the left is a chord header even if it has one member. A group of one on the right is replaced by its
@@ -162,63 +164,68 @@ def concatenate(left: Node, right: Node) -> Node:
 
 
 @overload
-def strip_empty_group(node: Chain) -> Chain: ...
+def strip_empty_group(expression: Chain) -> Chain: ...
 @overload
-def strip_empty_group(node: Node) -> Node: ...
-def strip_empty_group(node: Node) -> Node:
+def strip_empty_group(expression: Expression) -> Expression: ...
+def strip_empty_group(expression: Expression) -> Expression:
     """Remove the trailing empty group that `concatenate` may keep. An empty group becomes an empty chain."""
-    if isinstance(node, Group) and is_empty(node):
+    if isinstance(expression, Group) and is_empty(expression):
         return Chain()
-    if isinstance(node, Chain) and node.steps and isinstance(node.steps[-1], Group) and is_empty(node.steps[-1]):
-        return replace(node, steps=node.steps[:-1])
-    return node
+    if (
+        isinstance(expression, Chain)
+        and expression.steps
+        and isinstance(expression.steps[-1], Group)
+        and is_empty(expression.steps[-1])
+    ):
+        return replace(expression, steps=expression.steps[:-1])
+    return expression
 
 
-def _as_steps(node: Node) -> tuple[Node, ...]:
+def _as_steps(expression: Expression) -> tuple[Expression, ...]:
     """Return the steps that the node contributes to a chain."""
-    if isinstance(node, Leaf):
-        return (node,)
+    if isinstance(expression, Leaf):
+        return (expression,)
 
-    if isinstance(node, Group):
-        members = flat_members(node)
-        return (node,) if len(members) > 1 else tuple(step for member in members for step in _as_steps(member))
+    if isinstance(expression, Group):
+        members = flat_members(expression)
+        return (expression,) if len(members) > 1 else tuple(step for member in members for step in _as_steps(member))
 
-    if isinstance(node, Chord):
+    if isinstance(expression, Chord):
         # Move the steps after the body's first task out of the chord, so that no header carries them twice.
-        header, body = split_chord(node)
+        header, body = split_chord(expression)
         if is_empty(body):
             return _as_steps(header)
         body_group = _as_group(body)  # a group of one stays a group here, so that its result stays a list
         first, *more = _as_steps(body) if body_group is None else (body_group,)
-        return (Chord(header, first, immutable=node.immutable), *more)
+        return (Chord(header, first, immutable=expression.immutable), *more)
 
-    node = strip_empty_group(node)
-    if not node.steps:
+    expression = strip_empty_group(expression)
+    if not expression.steps:
         return ()
 
     # The options of the nested chain still apply within the longer one.
-    steps = (apply_partial(node.steps[0], options=_but(node.options, _OF_THE_END)), *node.steps[1:])
-    if node.immutable:
+    steps = (apply_partial(expression.steps[0], options=_but(expression.options, _OF_THE_END)), *expression.steps[1:])
+    if expression.immutable:
         steps = (set_immutable(steps[0], True), *steps[1:])
-    return (*steps[:-1], apply_partial(steps[-1], options=_options_of_end(node, steps[-1])))
+    return (*steps[:-1], apply_partial(steps[-1], options=_options_of_end(expression, steps[-1])))
 
 
-def keeps_own_id(node: Node) -> bool:
+def keeps_own_id(expression: Expression) -> bool:
     """Return whether the last task or group of a node keeps its own id if the workflow around it is given one.
 
     In Celery it does, if it has an id. Without the compatibility package, the id of the workflow always replaces it.
     """
     if not follows_celery():
         return False
-    if isinstance(node, Chord):
-        return keeps_own_id(node.body)
-    if isinstance(node, Chain):
-        steps = strip_empty_group(node).steps
+    if isinstance(expression, Chord):
+        return keeps_own_id(expression.body)
+    if isinstance(expression, Chain):
+        steps = strip_empty_group(expression).steps
         return bool(steps) and keeps_own_id(steps[-1])
-    return bool(node.options.get("task_id"))
+    return bool(expression.options.get("task_id"))
 
 
-def _options_of_end(workflow: Chain | Chord, last: Node) -> dict[str, Any]:
+def _options_of_end(workflow: Chain | Chord, last: Expression) -> dict[str, Any]:
     """Return the options of a workflow that go to its `last` part."""
     options = _only(workflow.options, _OF_THE_END)
     if "task_id" in options and keeps_own_id(last):
@@ -226,7 +233,7 @@ def _options_of_end(workflow: Chain | Chord, last: Node) -> dict[str, Any]:
     return options
 
 
-def split_chord(chord: Chord) -> tuple[Group, Node]:
+def split_chord(chord: Chord) -> tuple[Group, Expression]:
     """Return the header and the body of a chord, each with the chord's options applied."""
     if not chord.options:
         return chord.header, chord.body
@@ -238,9 +245,9 @@ def split_chord(chord: Chord) -> tuple[Group, Node]:
     return header, apply_partial(body, options=options)
 
 
-def delay_of(node: Node) -> dict[str, Any]:
+def delay_of(expression: Expression) -> dict[str, Any]:
     """Return the node's own options that delay its start."""
-    return {name: value for name, value in _only(node.options, _OF_THE_START).items() if value is not None}
+    return {name: value for name, value in _only(expression.options, _OF_THE_START).items() if value is not None}
 
 
 def _but(options: Mapping[str, Any], names: frozenset[str]) -> dict[str, Any]:
@@ -251,7 +258,7 @@ def _only(options: Mapping[str, Any], names: frozenset[str]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if name in names}
 
 
-def flat_members(group: Group) -> tuple[Node, ...]:
+def flat_members(group: Group) -> tuple[Expression, ...]:
     """Return the members of a group with nested groups flattened and group options applied.
 
     A chain that contains only a group counts as that group, as does a chord without a body. Empty members are dropped.
@@ -262,28 +269,28 @@ def flat_members(group: Group) -> tuple[Node, ...]:
     return tuple(flatten(group.members, group.options))
 
 
-def flatten(members: Iterable[Node], options: Mapping[str, Any]) -> Iterator[Node]:
+def flatten(members: Iterable[Expression], options: Mapping[str, Any]) -> Iterator[Expression]:
     """Yield the `flat_members` of a group with these options, reading `members` one at a time."""
     shared = {name: value for name, value in options.items() if name not in _OF_THE_END and value is not None}
     for member in members:
-        node = apply_partial(member, options=shared) if shared else member
-        if isinstance(node, Leaf):
-            yield node
+        expression = apply_partial(member, options=shared) if shared else member
+        if isinstance(expression, Leaf):
+            yield expression
             continue
         try:
-            yield from _as_members(node)
+            yield from _as_members(expression)
         except RecursionError:
             raise EncodeError(E_NESTED) from None
 
 
-def _as_members(node: Node) -> tuple[Node, ...]:
+def _as_members(expression: Expression) -> tuple[Expression, ...]:
     """Return the members that the node contributes to a group."""
-    if isinstance(node, Chain):
-        node = chain_of((node,))
-        if len(node.steps) <= 1:
-            if not node.steps:
+    if isinstance(expression, Chain):
+        expression = chain_of((expression,))
+        if len(expression.steps) <= 1:
+            if not expression.steps:
                 return ()
-            node = node.steps[0]
-    if isinstance(node, Chord) and is_empty(node.body):
-        node = split_chord(node)[0]
-    return flat_members(node) if isinstance(node, Group) else (node,)
+            expression = expression.steps[0]
+    if isinstance(expression, Chord) and is_empty(expression.body):
+        expression = split_chord(expression)[0]
+    return flat_members(expression) if isinstance(expression, Group) else (expression,)

@@ -27,11 +27,11 @@ from msgspec.structs import replace
 from celeriac._core.model.workflows.canvas import (
     Chain,
     Chord,
+    Expression,
     Group,
     Leaf,
-    Node,
     is_empty,
-    merge_node_options,
+    merge_expression_options,
     parts_of,
     tasks_of,
     with_tasks,
@@ -42,15 +42,15 @@ TaskChanges = dict[int, tuple[Leaf, Leaf]]
 """The old and the new form of tasks, by their position in a workflow."""
 
 
-def count_tasks(node: Node) -> int:
+def count_tasks(expression: Expression) -> int:
     """Return the length of `tasks_of`, which is quicker for a single task and for a flat chain or group."""
-    if isinstance(node, Leaf):
+    if isinstance(expression, Leaf):
         return 1
-    parts = parts_of(node)
-    return len(parts) if {*map(type, parts)} == {Leaf} else len(tasks_of(node))
+    parts = parts_of(expression)
+    return len(parts) if {*map(type, parts)} == {Leaf} else len(tasks_of(expression))
 
 
-def moved_positions(old: Node, new: Node) -> dict[int, int]:
+def moved_positions(old: Expression, new: Expression) -> dict[int, int]:
     """Return the new position of each task that is still in a rearranged workflow, by its old position."""
     old_positions: defaultdict[int, deque[int]] = defaultdict(deque)
     for position, task in enumerate(tasks_of(old)):
@@ -62,27 +62,29 @@ def moved_positions(old: Node, new: Node) -> dict[int, int]:
     return moves
 
 
-def with_options_on_tasks(node: Node) -> Node:
+def with_options_on_tasks(expression: Expression) -> Expression:
     """Return an equivalent node in which chains, groups and chords have passed their options on to their tasks."""
-    if isinstance(node, Leaf) or is_empty(node):
-        return node
-    if isinstance(node, Chain):
-        return Chain(tuple(map(with_options_on_tasks, chain_of((node,)).steps)))
-    if isinstance(node, Chord):
-        header, body = map(with_options_on_tasks, split_chord(node))
-        return replace(node, header=header, body=body, options={})
+    if isinstance(expression, Leaf) or is_empty(expression):
+        return expression
+    if isinstance(expression, Chain):
+        return Chain(tuple(map(with_options_on_tasks, chain_of((expression,)).steps)))
+    if isinstance(expression, Chord):
+        header, body = map(with_options_on_tasks, split_chord(expression))
+        return replace(expression, header=header, body=body, options={})
     # The `task_id` of a group is the id of the group itself, so it stays here. `flat_members` passes the options for
     # the members on to them.
-    own_options = {name: value for name, value in node.options.items() if name == "task_id"}
-    return Group(tuple(map(with_options_on_tasks, flat_members(node))), own_options, node.immutable)
+    own_options = {name: value for name, value in expression.options.items() if name == "task_id"}
+    return Group(tuple(map(with_options_on_tasks, flat_members(expression))), own_options, expression.immutable)
 
 
-def has_workflow_options(node: Node) -> bool:
+def has_workflow_options(expression: Expression) -> bool:
     """Return whether the node is or contains a chain, group or chord with options."""
-    return not isinstance(node, Leaf) and (bool(node.options) or any(map(has_workflow_options, parts_of(node))))
+    return not isinstance(expression, Leaf) and (
+        bool(expression.options) or any(map(has_workflow_options, parts_of(expression)))
+    )
 
 
-def with_changed_tasks(workflow: Node, changes: TaskChanges) -> Node:
+def with_changed_tasks(workflow: Expression, changes: TaskChanges) -> Expression:
     """Return the workflow with each change applied to the task at its position."""
     positions = count()
 
@@ -93,7 +95,7 @@ def with_changed_tasks(workflow: Node, changes: TaskChanges) -> Node:
     return with_tasks(workflow, apply_change)
 
 
-def with_changed_callback(workflow: Node, option: str, old: Node, new: Node) -> Node:
+def with_changed_callback(workflow: Expression, option: str, old: Expression, new: Expression) -> Expression:
     """Return the workflow with `new` in place of `old` in the option ``link`` or ``link_error`` of its tasks."""
     field = "links" if option == "link" else "errlinks"
 
@@ -137,7 +139,7 @@ def _changed_options(options: Mapping[str, Any], old: Mapping[str, Any], new: Ma
         assigned.pop("task_id", None)
     if assigned.get("stamped_headers") and options.get("stamped_headers"):
         assigned["stamped_headers"] = list(dict.fromkeys((*options["stamped_headers"], *assigned["stamped_headers"])))
-    return merge_node_options(_without_removed(options, old, new), assigned)
+    return merge_expression_options(_without_removed(options, old, new), assigned)
 
 
 def _assigned(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
@@ -150,7 +152,9 @@ def _without_removed(values: Mapping[str, Any], old: Mapping[str, Any], new: Map
     return {name: value for name, value in values.items() if name in new or name not in old}
 
 
-def _changed_callbacks(callbacks: tuple[Node, ...], old: tuple[Node, ...], new: tuple[Node, ...]) -> tuple[Node, ...]:
+def _changed_callbacks(
+    callbacks: tuple[Expression, ...], old: tuple[Expression, ...], new: tuple[Expression, ...]
+) -> tuple[Expression, ...]:
     """Merge the change from `old` to `new` into the `callbacks` of the workflow's copy of a task.
 
     A workflow adds its own callbacks after those of the signature. So the first ``len(old)`` of `callbacks` are its

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from celeriac._core.model.errors import ChordError, DecodeError
 from celeriac._core.model.states import PROPAGATE_STATES
-from celeriac._core.model.workflows.canvas import Chain, Chord, FollowingSteps, Leaf, Node, parts_of
+from celeriac._core.model.workflows.canvas import Chain, Chord, Expression, FollowingSteps, Leaf, parts_of
 from celeriac._core.rules.workflow.start import NewId, StartAction, freeze, starts
 
 
@@ -59,13 +59,13 @@ def results_of(entries: Sequence[HeaderEntry], saved: Any = None) -> list[Any]:
     return found
 
 
-def _nested(saved_node: Any, values: Mapping[str, Any]) -> Any:
-    (task_id, _parent), members = saved_node
+def _nested(saved_expression: Any, values: Mapping[str, Any]) -> Any:
+    (task_id, _parent), members = saved_expression
     return values[task_id] if members is None else [_nested(member, values) for member in members]
 
 
 def body_starts(
-    body: Node,
+    body: Expression,
     results: object,
     new_id: NewId,
     reply_to: str,
@@ -75,7 +75,7 @@ def body_starts(
     return tuple(starts(freeze(body, new_id, None, reply_to), (results,), rest=rest))
 
 
-def first_tasks(body: Node) -> Iterator[Leaf]:
+def first_tasks(body: Expression) -> Iterator[Leaf]:
     """Yield the tasks that fail when a body cannot start: the first of a chain, or all of a group.
 
     As after any other failure, later tasks are marked as failed but their error callbacks are not called.

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK
 from celeriac._core.model.workflows.canvas import (
+    Expression,
     FollowingSteps,
     Leaf,
-    Node,
     add_error_link,
     add_link,
     is_empty,
@@ -30,8 +30,8 @@ class ReplacedTask(Struct, frozen=True):
     task_id: str
     nesting: int = 0
     """The number of earlier replacements."""
-    callbacks: tuple[Node, ...] = ()
-    errbacks: tuple[Node, ...] = ()
+    callbacks: tuple[Expression, ...] = ()
+    errbacks: tuple[Expression, ...] = ()
     rest: FollowingSteps | None = None
     """The remaining chain steps in reverse order."""
     place: Mapping[str, Any] = field(default_factory=dict[str, Any])
@@ -42,29 +42,29 @@ class ReplacedTask(Struct, frozen=True):
     """The options of the task that collects the results of a final group."""
 
 
-def replacement(node: Node, standing: ReplacedTask, new_id: NewId) -> Iterator[StartAction]:
-    """Return the actions that start `node` in place of a task. Raises as `in_place_of`."""
-    return starts(in_place_of(node, standing, new_id), rest=standing.rest)
+def replacement(expression: Expression, standing: ReplacedTask, new_id: NewId) -> Iterator[StartAction]:
+    """Return the actions that start `expression` in place of a task. Raises as `in_place_of`."""
+    return starts(in_place_of(expression, standing, new_id), rest=standing.rest)
 
 
-def in_place_of(node: Node, standing: ReplacedTask, new_id: NewId) -> Node:
-    """Return `node` frozen, with all that it inherits from a task except the later steps.
+def in_place_of(expression: Expression, standing: ReplacedTask, new_id: NewId) -> Expression:
+    """Return `expression` frozen, with all that it inherits from a task except the later steps.
 
     A node that ends in a group produces the list of the group's results.
 
     Raises:
         ValueError: The node is an empty chain.
     """
-    if ends_in_group(node):
-        node = concatenate(node, Leaf(ACCUMULATE_TASK, (), {"index": 0}, standing.collector_options))
-    elif is_empty(node):
+    if ends_in_group(expression):
+        expression = concatenate(expression, Leaf(ACCUMULATE_TASK, (), {"index": 0}, standing.collector_options))
+    elif is_empty(expression):
         raise ValueError(E_EMPTY)
     for callback in standing.callbacks:
-        node = add_link(node, callback)
+        expression = add_link(expression, callback)
     for errback in standing.errbacks:
-        node = add_error_link(node, errback)
-    node = with_tasks(node, lambda leaf: _in_place(leaf, standing))
-    frozen = freeze(node, new_id, standing.task_id, standing.reply_to)
+        expression = add_error_link(expression, errback)
+    expression = with_tasks(expression, lambda leaf: _in_place(leaf, standing))
+    frozen = freeze(expression, new_id, standing.task_id, standing.reply_to)
     # Also in place of an id of its own, or the task's result would never arrive.
     return as_part(frozen, {**standing.place, "task_id": standing.task_id})
 

@@ -23,10 +23,10 @@ from celeriac._core.model.marks.durable import NOTIFY_TASK
 from celeriac._core.model.workflows.canvas import (
     Chain,
     Chord,
+    Expression,
     FollowingSteps,
     Group,
     Leaf,
-    Node,
     apply_partial,
     is_empty,
 )
@@ -67,8 +67,8 @@ class BeginChord(Struct, frozen=True):
 
     group_id: str
     size: int
-    members: Sequence[Node]
-    body: Node
+    members: Sequence[Expression]
+    body: Expression
     """The first step of the body as the header's messages carry it, with the later steps in its option `chain`."""
     header: Handle | None = None
     """The result structure of a header with nested groups, which the body's list of results mirrors."""
@@ -80,45 +80,53 @@ StartAction = Union[SendCall, BeginChord]
 """One of the actions that start a workflow."""
 
 
-def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str = "") -> Node:
+def freeze(expression: Expression, new_id: NewId, task_id: str | None = None, reply_to: str = "") -> Expression:
     """Return the node with an id for every task and group, keeping existing ids.
 
     `task_id` goes to the last step of a chain, the body of a chord, or the group itself; but see `keeps_own_id`.
     Nested groups are flattened and group members are numbered.
     """
-    if isinstance(node, Leaf):
-        options = {**node.options, "task_id": task_id or node.options.get("task_id") or new_id()}
+    if isinstance(expression, Leaf):
+        options = {**expression.options, "task_id": task_id or expression.options.get("task_id") or new_id()}
         if reply_to:
             options.setdefault("reply_to", reply_to)
-        return Leaf(node.task, node.args, node.kwargs, options, node.immutable, node.links, node.errlinks)
+        return Leaf(
+            expression.task,
+            expression.args,
+            expression.kwargs,
+            options,
+            expression.immutable,
+            expression.links,
+            expression.errlinks,
+        )
 
-    chosen = task_id or node.options.get("task_id")
-    if chosen and not isinstance(node, Group) and keeps_own_id(node):
+    chosen = task_id or expression.options.get("task_id")
+    if chosen and not isinstance(expression, Group) and keeps_own_id(expression):
         chosen = None
 
-    if isinstance(node, Chain):
-        steps = [*strip_empty_group(node).steps]
+    if isinstance(expression, Chain):
+        steps = [*strip_empty_group(expression).steps]
         last = len(steps) - 1
         for at, step in enumerate(steps):
             steps[at] = freeze(step, new_id, chosen if at == last else None, reply_to)
-        return Chain(tuple(steps), node.options and _without_id(node.options), node.immutable)
+        return Chain(tuple(steps), expression.options and _without_id(expression.options), expression.immutable)
 
-    if isinstance(node, Chord):
-        header, body = split_chord(node)
+    if isinstance(expression, Chord):
+        header, body = split_chord(expression)
         if is_empty(body):
             return freeze(header, new_id, chosen, reply_to)
         frozen = freeze(header, new_id, None, reply_to)
         assert isinstance(frozen, Group)
-        return Chord(frozen, freeze(body, new_id, chosen, reply_to), immutable=node.immutable)
+        return Chord(frozen, freeze(body, new_id, chosen, reply_to), immutable=expression.immutable)
 
-    members = tuple(freeze_members(flat_members(node), new_id, reply_to))
+    members = tuple(freeze_members(flat_members(expression), new_id, reply_to))
     # `flat_members` has applied the group's options to its members, so the group need not keep them. An empty group
     # keeps its delay: if it is the header of a chord, `_begin_body` passes that delay on to the body.
-    delay = {} if members else delay_of(node)
+    delay = {} if members else delay_of(expression)
     return Group(members, {"task_id": chosen or new_id(), "root_id": None, "parent_id": None, **delay})
 
 
-def freeze_members(members: Iterable[Node], new_id: NewId, reply_to: str) -> Iterator[Node]:
+def freeze_members(members: Iterable[Expression], new_id: NewId, reply_to: str) -> Iterator[Expression]:
     """Give the flattened members of a group their ids and positions, one at a time."""
     for index, member in enumerate(members):
         yield _placed(freeze(member, new_id, None, reply_to), {"group_index": index})
@@ -128,7 +136,7 @@ def _without_id(options: Mapping[str, Any]) -> Mapping[str, Any]:
     return {name: value for name, value in options.items() if name != "task_id"} if "task_id" in options else options
 
 
-def _placed(member: Node, place: Mapping[str, Any]) -> Node:
+def _placed(member: Expression, place: Mapping[str, Any]) -> Expression:
     """Return a group member with the options in `place` set on its last step or chord body.
 
     A trailing group is left unchanged, because its members have their own positions.
@@ -142,7 +150,7 @@ def _placed(member: Node, place: Mapping[str, Any]) -> Node:
     return member
 
 
-def as_part(member: Node, place: Mapping[str, Any]) -> Node:
+def as_part(member: Expression, place: Mapping[str, Any]) -> Expression:
     """Return a header member with the options in `place` set on each of its parts.
 
     Unlike `_placed`, it also sets them on the members of a trailing group, because each of those is counted.
@@ -156,58 +164,60 @@ def as_part(member: Node, place: Mapping[str, Any]) -> Node:
     return replace(member, steps=(*member.steps[:-1], as_part(member.steps[-1], place)))
 
 
-def part_ids(node: Node) -> Iterator[str]:
+def part_ids(expression: Expression) -> Iterator[str]:
     """Yield the ids of the tasks by which a frozen header member is counted."""
-    return (task.options["task_id"] for task in counted_tasks(node))
+    return (task.options["task_id"] for task in counted_tasks(expression))
 
 
-def counted_tasks(node: Node) -> Iterator[Leaf]:
+def counted_tasks(expression: Expression) -> Iterator[Leaf]:
     """Yield the tasks by which a header member is counted."""
-    if isinstance(node, Leaf):
-        yield node
-    elif isinstance(node, Group):
-        for member in node.members:
+    if isinstance(expression, Leaf):
+        yield expression
+    elif isinstance(expression, Group):
+        for member in expression.members:
             yield from counted_tasks(member)
     else:
-        yield from counted_tasks(node.body if isinstance(node, Chord) else node.steps[-1])
+        yield from counted_tasks(expression.body if isinstance(expression, Chord) else expression.steps[-1])
 
 
-def _is_part(node: Node) -> bool:
+def _is_part(expression: Expression) -> bool:
     """Return whether the node belongs to a chord header. It then keeps that group id however deeply it is nested."""
-    if isinstance(node, Chain):
-        return bool(node.steps) and _is_part(node.steps[-1])
-    if isinstance(node, Chord):
-        return _is_part(node.body)
-    return isinstance(node, Leaf) and "chord" in node.options and "group_id" in node.options
+    if isinstance(expression, Chain):
+        return bool(expression.steps) and _is_part(expression.steps[-1])
+    if isinstance(expression, Chord):
+        return _is_part(expression.body)
+    return isinstance(expression, Leaf) and "chord" in expression.options and "group_id" in expression.options
 
 
-def result_id(node: Node) -> str:
+def result_id(expression: Expression) -> str:
     """Return the id of the result of a frozen node that is not empty: that of its last task or group."""
-    while isinstance(node, (Chain, Chord)):
-        node = node.body if isinstance(node, Chord) else node.steps[-1]
-    return str(node.options["task_id"])
+    while isinstance(expression, (Chain, Chord)):
+        expression = expression.body if isinstance(expression, Chord) else expression.steps[-1]
+    return str(expression.options["task_id"])
 
 
-def handle_of(node: Node, parent: Handle | None = None) -> Handle | None:
+def handle_of(expression: Expression, parent: Handle | None = None) -> Handle | None:
     """Return the result handle of a frozen node, or None for an empty chain.
 
     A chord's handle is that of its body, with the header as its parent.
     """
-    if isinstance(node, Leaf):
-        return Handle(node.options["task_id"], node.task, parent)
-    if isinstance(node, Group):
-        members = [handle_of(member) for member in node.members]
-        return Handle(node.options["task_id"], None, parent, tuple(member for member in members if member is not None))
-    if isinstance(node, Chord):
-        return handle_of(node.body, handle_of(node.header, parent))
+    if isinstance(expression, Leaf):
+        return Handle(expression.options["task_id"], expression.task, parent)
+    if isinstance(expression, Group):
+        members = [handle_of(member) for member in expression.members]
+        return Handle(
+            expression.options["task_id"], None, parent, tuple(member for member in members if member is not None)
+        )
+    if isinstance(expression, Chord):
+        return handle_of(expression.body, handle_of(expression.header, parent))
     handle = parent
-    for step in node.steps:
+    for step in expression.steps:
         handle = handle_of(step, handle)
-    return handle if node.steps else None
+    return handle if expression.steps else None
 
 
 def starts(
-    node: Node,
+    expression: Expression,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
     options: Mapping[str, Any] | None = None,
@@ -223,16 +233,16 @@ def starts(
         rest: The steps after the node, in reverse order. Must be empty if the node ends in a group.
     """
     if args or kwargs or options:
-        node = apply_partial(node, args, kwargs, options)
-    if isinstance(node, Leaf):
-        yield SendCall(node, rest)
-    elif isinstance(node, Chain):
-        yield from _begin_chain(node, rest)
-    elif isinstance(node, Chord):
-        yield from _begin_chord(node, rest)
+        expression = apply_partial(expression, args, kwargs, options)
+    if isinstance(expression, Leaf):
+        yield SendCall(expression, rest)
+    elif isinstance(expression, Chain):
+        yield from _begin_chain(expression, rest)
+    elif isinstance(expression, Chord):
+        yield from _begin_chord(expression, rest)
     else:
         assert not rest, "a group with a successor must be a chord"
-        yield from _begin_group(node)
+        yield from _begin_group(expression)
 
 
 def _begin_chain(chain: Chain, rest: FollowingSteps | None) -> Iterator[StartAction]:
@@ -268,7 +278,7 @@ def _begin_chord(chord: Chord, rest: FollowingSteps | None) -> Iterator[StartAct
         yield from starts(as_part(member, place))
 
 
-def _begin_body(header: Group, body: Node, rest: FollowingSteps | None) -> Iterator[StartAction]:
+def _begin_body(header: Group, body: Expression, rest: FollowingSteps | None) -> Iterator[StartAction]:
     """Start the body of a chord without members. Its first calls take the header's delay, unless they have their own."""
     for action in starts(body, ([],), rest=rest):
         if isinstance(action, SendCall) and not delay_of(action.leaf):
@@ -277,7 +287,7 @@ def _begin_body(header: Group, body: Node, rest: FollowingSteps | None) -> Itera
             yield action
 
 
-def streamed_starts(chord: Chord, members: Iterable[Node]) -> Iterator[Sequence[StartAction]]:
+def streamed_starts(chord: Chord, members: Iterable[Expression]) -> Iterator[Sequence[StartAction]]:
     """Begin a frozen chord whose frozen members arrive one at a time, and yield its actions in batches.
 
     The first batch registers the chord, and each later one starts one member.
@@ -302,7 +312,7 @@ def streamed_starts(chord: Chord, members: Iterable[Node]) -> Iterator[Sequence[
     yield (_registration_of(group_id, seen, place["chord"]), *starts(as_part(seen[-1], place)))
 
 
-def _registration_of(group_id: str, members: Sequence[Node], body: Node) -> BeginChord:
+def _registration_of(group_id: str, members: Sequence[Expression], body: Expression) -> BeginChord:
     """Return the action that registers a chord. Its size is the number of `counted_tasks` of all members."""
     if {*map(type, members)} == {Leaf}:
         return BeginChord(group_id, len(members), members, body)
@@ -312,19 +322,19 @@ def _registration_of(group_id: str, members: Sequence[Node], body: Node) -> Begi
     return BeginChord(group_id, size, members, body, header if is_deep else None)
 
 
-def header_handle(group_id: str, members: Sequence[Node]) -> Handle:
+def header_handle(group_id: str, members: Sequence[Expression]) -> Handle:
     """Return the result structure of a chord's frozen header."""
     return Handle(group_id, members=tuple(handle for handle in map(handle_of, members) if handle is not None))
 
 
-def _header_place(group_id: str, body: Node, rest: FollowingSteps | None) -> dict[str, Any]:
+def _header_place(group_id: str, body: Expression, rest: FollowingSteps | None) -> dict[str, Any]:
     """Return the place of the parts of this chord: the id of its header, and its body with all later steps."""
     if not _is_part(body):
         body = _placed(body, {"group_id": group_id})
     return {"group_id": group_id, "chord": _body_with_successors(body, rest)}
 
 
-def _body_with_successors(body: Node, rest: FollowingSteps | None) -> Node:
+def _body_with_successors(body: Expression, rest: FollowingSteps | None) -> Expression:
     """Return the first step of a chord's body, with all later steps in its option `chain`."""
     head, *later = chain_of((body,)).steps if isinstance(body, (Chain, Chord)) else (body,)
     # When the header fails, a Celery worker reads `task_id`, `link_error` and `chain` from the options of the body itself.
