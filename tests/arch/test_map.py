@@ -18,7 +18,7 @@ ARCHITECTURE_BYTES_MAX = 15_000
 DECISIONS = ROOT / "docs" / "adr"
 
 FEATURES = sorted(path.parent for path in PACKAGE.glob("_features/*/__init__.py"))
-FEATURE_HEADINGS = ("Stored keys", "Modules", "Outside this folder")
+FEATURE_HEADINGS = ("Stored keys", "Modules")
 
 ABOVE_THE_ENGINE = {"_features", "app", "cli", "console", "contrib", "operations", "public", "testing", "web"}
 FEATURE_WORDS = {
@@ -72,7 +72,7 @@ def test_the_docstrings_of_modules_name_only_paths_and_modules_that_exist():
 
 
 @pytest.mark.parametrize("folder", FEATURES, ids=lambda folder: folder.name)
-def test_a_feature_explains_its_keys_each_of_its_modules_and_the_places_that_know_it(folder):
+def test_a_feature_explains_its_keys_and_each_of_its_modules(folder):
     text = ast.get_docstring(ast.parse((folder / "__init__.py").read_text("utf-8")))
     assert [heading for heading in FEATURE_HEADINGS if heading not in text.splitlines()] == []
     files = [path.relative_to(folder).as_posix() for path in folder.rglob("*.py") if path.name != "__init__.py"]

@@ -129,7 +129,7 @@ def sources_of(
 
     Args:
         parts: The signatures or dictionaries that it is built from, in order.
-        nodes: Their nodes.
+        expressions: Their nodes.
         copied: The indexes of the parts that Celery would copy. Such a copy still shares the members of its groups.
         position: The number of tasks before the first of these parts.
     """

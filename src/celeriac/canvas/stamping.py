@@ -80,7 +80,7 @@ def stamp_expression(
     """Return the node with stamps added to all its tasks and their callbacks.
 
     Args:
-        node: The workflow to stamp.
+        expression: The workflow to stamp.
         to_signature: Converts a node to the signature that the visitor receives.
         visitor: Adds stamps for each part. The body of a chord is stamped only if there is a visitor.
         append: Collect repeated values of a stamp in a list, instead of keeping the last one.

@@ -226,7 +226,7 @@ def starts(
     """Yield the actions that start a frozen node.
 
     Args:
-        node: The frozen node.
+        expression: The frozen node.
         args: Arguments to prepend.
         kwargs: Keyword arguments that override the node's own.
         options: Options for the first step of a chain, every member of a group, or the whole of a chord.
