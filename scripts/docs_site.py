@@ -189,9 +189,11 @@ def on_config(config: Any) -> None:
 
 
 def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
-    """Give the page its weight in the search."""
+    """Give the page its weight in the search, and the home page the whole width."""
     boost = next((boost for prefix, boost in _SEARCH_BOOSTS.items() if page.file.src_uri.startswith(prefix)), None)
     page.meta["search"] = {"exclude": True} if boost is None else {"boost": boost}
+    if page.file.src_uri == "index.md":
+        page.meta["hide"] = ["navigation", "toc"]
     return markdown
 
 

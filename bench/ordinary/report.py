@@ -9,7 +9,7 @@ from bench import ROOT
 from bench.ordinary.measure import Cost
 from bench.redis_server import BenchError
 
-PAGE = ROOT / "docs/guides/production/performance.md"
+PAGE = ROOT / "bench/RESULTS.md"
 CHART = ROOT / "docs/images/performance.svg"
 OURS = "Celeriac"
 ROWS = {

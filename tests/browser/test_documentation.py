@@ -85,21 +85,36 @@ def test_no_line_of_code_is_cut_off_on_a_laptop(browser, documentation):
             assert page.locator("pre > code").evaluate_all(count_cut_off) == 0, path.name
 
 
-@pytest.mark.parametrize("width", [1360, PHONE["width"]])
-def test_the_first_example_is_not_wrapped_and_has_its_picture_below_it(browser, documentation, width):
-    with browser.new_page(viewport={"width": width, "height": 900}) as page:
+def first_screen(browser, documentation, viewport):
+    """Return the boxes of the home page's headline, button, example and picture. The example must not be wrapped."""
+    with browser.new_page(viewport=viewport) as page:
         page.goto(f"{documentation}/index.html")
         code = page.locator("article pre > code").first
-        column = page.locator("article > p").first.bounding_box()
-        example = code.bounding_box()
-        picture = page.locator("article img").first.bounding_box()
-        assert page.evaluate("document.documentElement.scrollWidth") <= width
+        button = page.locator("article").get_by_role("link", name="Start", exact=True).first
+        parts = page.locator("article h1"), button, code, page.locator("article img").first
+        boxes = [part.bounding_box() for part in parts]
+        assert page.evaluate("document.documentElement.scrollWidth") <= viewport["width"]
 
         code.evaluate("(code) => { code.style.whiteSpace = 'pre'; }")
-        assert code.bounding_box()["height"] == example["height"]
+        assert code.bounding_box()["height"] == boxes[2]["height"]
 
-    assert example["width"] >= column["width"]
-    assert picture["width"] == pytest.approx(column["width"], abs=2)
+        assert button.evaluate("(link) => getComputedStyle(link).backgroundColor") != "rgba(0, 0, 0, 0)"
+        button.click()
+        page.wait_for_url("**/learn/start.html")
+    return boxes
+
+
+def test_a_laptops_first_screen_has_the_headline_the_button_and_the_example_beside_its_timeline(browser, documentation):
+    boxes = first_screen(browser, documentation, {"width": 1360, "height": 900})
+    assert max(box["y"] + box["height"] for box in boxes) <= 900
+
+    *_, example, picture = boxes
+    assert picture["x"] >= example["x"] + example["width"]
+    assert picture["width"] >= 600
+
+
+def test_on_a_phone_the_timeline_is_below_the_example(browser, documentation):
+    *_, example, picture = first_screen(browser, documentation, PHONE)
     assert picture["y"] > example["y"] + example["height"]
 
 
