@@ -17,9 +17,9 @@ from ecosystem.conftest import install_python
 from support.paths import ROOT
 from support.waiting import SCALE
 
-_GUIDE = (ROOT / "docs/reference/celery/compatibility-package.md").read_text()
+_GUIDE = (ROOT / "docs/reference/celery/switching.md").read_text()
 BUILD, PIP_LINES, PIP, UV, POETRY_TABLE, POETRY = re.findall(
-    r"```\w+\n(.*?)```", _GUIDE.partition("## Installing it")[2].partition("\n## ")[0], re.DOTALL
+    r"```\w+\n(.*?)```", _GUIDE.partition("## Installing the compatibility package")[2].partition("\n## ")[0], re.DOTALL
 )
 # django-celery-results requires celery>=5.2.7,<6. kombu 5.6 with its extra "redis" requires redis<6.5.
 REQUIREMENTS = {

@@ -131,7 +131,7 @@ OF_CALLS = {
 DIFFERENCES = {
     r".* 'soon'": "text that is no number, where a number is needed",
     r"\w+ (soft_)?time_limit -1": "a negative time limit",
-    r"setting task_(soft_)?time_limit .*(7200|-1).*": "`task_time_limit` and `task_soft_time_limit` of a sender",
+    r"setting task_(soft_)?time_limit .*(7200|-1).*": "The sender's `task_time_limit` and `task_soft_time_limit` are not sent.",
     r"setting task_default_queue ''|route exchange (''|False|Exchange\(''\))": "an empty `task_default_queue`, or a route with only an exchange",
 }
 """A pattern of the cases that differ, and the first cell of their row in the migration guide."""
@@ -178,7 +178,7 @@ def test_each_value_that_celery_accepts_has_the_same_effect_or_is_a_listed_diffe
     differing = [case for case in accepted if ours[case] != theirs[case]]
     unlisted = [case for case in differing if not any(re.fullmatch(pattern, case) for pattern in DIFFERENCES)]
     assert {case: (theirs[case], ours[case]) for case in unlisted} == {}
-    guide = (ROOT / "docs/reference/celery/comparisons.md").read_text()
+    guide = (ROOT / "docs/reference/celery/differences.md").read_text()
     for pattern, row in DIFFERENCES.items():
         assert any(re.fullmatch(pattern, case) for case in differing), pattern
         assert f"| {row} |" in guide

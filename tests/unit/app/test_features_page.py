@@ -44,9 +44,10 @@ _ELSEWHERE = {
 
 def _rows() -> Iterator[tuple[str, str, str, str]]:
     area = ""
-    for line in PAGE.read_text(encoding="utf-8").splitlines():
-        if line.startswith("## "):
-            area = line[3:]
+    section = PAGE.read_text(encoding="utf-8").split("\n## Features\n")[1].split("\n## ")[0]
+    for line in section.splitlines():
+        if line.startswith("### "):
+            area = line.removeprefix("### ")
         elif line.startswith("| ") and not line.startswith("| Feature"):
             feature, state, note = (cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1])
             yield area, feature, state, note

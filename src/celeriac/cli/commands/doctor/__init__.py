@@ -57,7 +57,7 @@ Exit code: 0, or 1 if there is an error (with --strict, also a warning).
 _SKIPPED = frozenset({"node_modules", "site-packages", "build", "__pycache__"})
 _TESTS = frozenset({"test", "tests", "testing"})
 _REQUIRES_CELERY = re.compile(r"celery(?![\w.-])", re.IGNORECASE)
-_GUIDE = 'see "Installing it" in docs/reference/celery/compatibility-package.md'
+_GUIDE = 'see "Installing the compatibility package" in docs/reference/celery/switching.md'
 _KNOWN_DIFFERENCES = {
     "dvc-task": (
         "DVC's queue of experiments does not work on Celeriac, because it reads the files of kombu's transport; "
