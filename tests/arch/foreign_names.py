@@ -135,7 +135,7 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
         _SOCKET,
         Private("_thread", "_local"),
         Patch("gevent:Greenlet", "spawn_tree_locals"),
-        Added("greenlet:greenlet", "celeriac_guard celeriac_restore_loop"),
+        Added("greenlet:greenlet", "celeriac_shield celeriac_restore_loop"),
     ],
     "_core/pools/inspection.py": [_SOCKET],
     "_core/runtime/alchemy.py": [

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 FAILED = {
     29: "a child of many slots that retires while one long task runs in it left the node short of a child",
-    49: "a child whose last job and death came in one step counted as dying at its start, and respawns slowed down",
+    49: "a child whose last job and death came in one pass counted as dying at its start, and respawns slowed down",
     410: "what a retiring child gave back unasked was taken for the answer to a recall, and a job for begun",
     992: "a failure path whose child died too must still end the task",
     1245: "a terminated task in a shared process is REVOKED, not failed",
@@ -17,9 +17,9 @@ FAILED = {
     1000156: "four tasks that had to run alone waited for others that had to, too, and there were no more such children",
     1000594: "a child of one shared slot retired while a task waited in it, and none took its place",
     1004307: "a node whose pool was full put a message off for seconds, again and again, while another node was idle",
-    1005209: "children for suspects that were no longer needed when they were up stayed for ever",
+    1005209: "children for isolated jobs that were no longer needed when they were up stayed for ever",
     3783: "a task cut off at the end of the grace period gets its final state",
-    1000336: "children for suspects that waited used up the room of their pool, which then had no other child",
+    1000336: "children for isolated jobs that waited used up the room of their pool, which then had no other child",
     25065: "a terminated task that ignored the signal outlived its hard limit",
     14597: "a task that ignored the interrupt of a shutdown outlived its hard limit",
     1000246: "with a fixed prefetch, the time for which skipped tasks were held was added to the pause between searches",

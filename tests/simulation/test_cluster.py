@@ -99,7 +99,7 @@ def test_the_simulated_clusters_cover_every_kind_of_fault():
         "node_killed",
         "node_resumed",
         "recall",
-        "released",
+        "requeued",
         "retire",
         "stale",
         "stop",

@@ -279,7 +279,7 @@ def test_a_worker_that_is_slower_than_the_rate_keeps_the_order(make):
 @pytest.mark.proof_variants("one pool-[37]")
 @pytest.mark.proof_variants("two pools-[03]")
 @pytest.mark.parametrize("run_s", [0.7, 3.0, 7.0])
-def test_a_busy_worker_does_not_waste_the_turns_of_a_global_rate(make, run_s):
+def test_a_busy_worker_does_not_waste_the_tokens_of_a_global_rate(make, run_s):
     cluster = make(shared(interval_s=20.0, by=KEY), run_s=run_s)
     cluster.send("a" * 20)
     cluster.send(["many"] * int(SLOTS * 210 / run_s), "free")

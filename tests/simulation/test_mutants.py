@@ -10,15 +10,15 @@ import pytest
 from celeriac._core.engine import arrivals as engine_arrivals
 from celeriac._core.engine import (
     crashes,
-    deferral,
     demand,
     dispatch,
     drain,
+    handling,
     interrupts,
     prefetch,
     running,
+    search,
     settle,
-    step,
     waits,
 )
 from celeriac._core.engine.effects import InterruptJob, RequestMessages, RunJobs
@@ -51,8 +51,8 @@ def nothing(*args, **kwargs):
 
 def handle(patch, event, handler):
     """Put `handler(original, state, event, now, out)` in place of an event's handler."""
-    original = step._HANDLERS[event]
-    patch.setitem(step._HANDLERS, event, lambda *args: handler(original, *args))
+    original = handling._HANDLERS[event]
+    patch.setitem(handling._HANDLERS, event, lambda *args: handler(original, *args))
 
 
 def wrap(patch, module, name, wrapper):
@@ -62,8 +62,10 @@ def wrap(patch, module, name, wrapper):
 
 
 def policy(patch, **changes):
-    original = step.new_state
-    patch.setattr(step, "new_state", lambda given, tasks: original(msgspec.structs.replace(given, **changes), tasks))
+    original = handling.new_state
+    patch.setattr(
+        handling, "new_state", lambda given, tasks: original(msgspec.structs.replace(given, **changes), tasks)
+    )
 
 
 def never_recalls(patch):
@@ -80,7 +82,7 @@ def counts_a_crash_for_what_never_began(patch):
 
 
 def forgets_what_it_should_hand_back(patch):
-    for module in (deferral, settle, drain, dispatch):
+    for module in (search, settle, drain, dispatch):
         patch.setattr(module, "hand_back", nothing)
 
 
@@ -110,9 +112,9 @@ def buries_at_the_first_crash(patch):
 def acknowledges_what_it_should_bury(patch):
     def lenient(original, state, event, now, out):
         original(state, event, now, out)
-        for place, item in enumerate(out.items):
+        for index, item in enumerate(out.items):
             if not item.final and item.records and getattr(item.verdict, "reason", ""):
-                out.items[place] = msgspec.structs.replace(item, verdict=settle.ACK)
+                out.items[index] = msgspec.structs.replace(item, verdict=settle.ACK)
 
     handle(patch, JobFinished, lenient)
 
@@ -125,7 +127,7 @@ def asks_for_more_while_it_stops(patch):
         finally:
             state.phase = phase
 
-    wrap(patch, step, "request_messages", greedy)
+    wrap(patch, handling, "request_messages", greedy)
 
 
 def asks_for_more_than_there_is_room_for(patch):
@@ -135,7 +137,7 @@ def asks_for_more_than_there_is_room_for(patch):
             state.asked = 128
             out.take = RequestMessages(128)
 
-    wrap(patch, step, "request_messages", greedy)
+    wrap(patch, handling, "request_messages", greedy)
 
 
 def asks_only_when_everything_is_idle(patch):
@@ -143,7 +145,7 @@ def asks_only_when_everything_is_idle(patch):
         if all(not child.in_flight for child in state.children.values()):
             original(state, now, out)
 
-    wrap(patch, step, "request_messages", lazy)
+    wrap(patch, handling, "request_messages", lazy)
 
 
 def loses_what_children_give_back(patch):
@@ -171,11 +173,11 @@ def runs_what_came_back_twice(patch):
 
 
 def sits_on_what_found_no_slot(patch):
-    patch.setattr(step, "release_overdue", nothing)
+    patch.setattr(handling, "requeue_overdue", nothing)
 
 
 def never_replaces_a_dead_child(patch):
-    patch.setattr(step, "spawn_due", nothing)
+    patch.setattr(handling, "spawn_due", nothing)
 
 
 def replaces_children_while_it_stops(patch):
@@ -195,7 +197,7 @@ def tells_the_soft_limit_twice(patch):
         original(state, now, out)
         out.effects.extend(e for e in out.effects[before:] if isinstance(e, InterruptJob) and e.how == "soft")
 
-    wrap(patch, step, "fire_alarms", twice)
+    wrap(patch, handling, "fire_alarms", twice)
 
 
 def never_enforces_the_soft_limit(patch):
@@ -282,7 +284,7 @@ def drops_deliveries_that_come_while_it_stops(patch):
 
 
 def forgets_how_to_wake(patch):
-    patch.setattr(step, "_next_wake", lambda state: state.ends_at if state.ends_at < inf else None)
+    patch.setattr(handling, "_next_wake", lambda state: state.ends_at if state.ends_at < inf else None)
 
 
 def lets_a_full_pool_block_the_others(patch):
@@ -291,16 +293,16 @@ def lets_a_full_pool_block_the_others(patch):
 
 def lets_a_full_pool_be_asked_for_ever(patch):
     def endless(state, now):
-        state.deferral_budget, state.deferral_budget_at = state.policy.deferrals_per_s_max / 2, now.monotonic
-        return state.deferral_budget
+        state.search_budget, state.search_budget_at = state.policy.set_aside_per_s_max / 2, now.monotonic
+        return state.search_budget
 
-    patch.setattr(deferral, "refill_budget", endless)
-    patch.setattr(deferral, "_REST_S", 0.0)
+    patch.setattr(search, "refill_budget", endless)
+    patch.setattr(search, "_REST_S", 0.0)
 
 
 def forgets_when_the_budget_is_there_again(patch):
     def once(original, state, now, *args, **kwargs):
-        state.deferral_budget_at = now.monotonic
+        state.search_budget_at = now.monotonic
         return original(state, now, *args, **kwargs)
 
     wrap(patch, demand, "limit_request", once)
@@ -318,16 +320,16 @@ def never_asks_again_for_the_others_once_that_brought_nothing(patch):
 
 
 def puts_off_what_finds_no_room(patch):
-    def release(original, state, flight, now, out, *, alone):
+    def requeue(original, state, flight, now, out, *, alone):
         before = len(out.items)
         original(state, flight, now, out, alone=alone)
         out.items[before:] = [msgspec.structs.replace(item, verdict=Requeue(0.5)) for item in out.items[before:]]
 
-    wrap(patch, deferral, "_release", release)
+    wrap(patch, search, "_requeue", requeue)
 
 
 def never_starts_a_pool_on_demand(patch):
-    patch.setattr(step, "start_dormant_pool", nothing)
+    patch.setattr(handling, "start_dormant_pool", nothing)
 
 
 def runs_everything_in_the_default_pool(patch):
@@ -378,15 +380,15 @@ def gives_work_to_who_stood_in(patch):
         pool.spares.clear()
 
 
-def runs_suspects_among_others(patch):
+def runs_isolated_jobs_among_others(patch):
     patch.setattr(EngineState, "needs_isolation", lambda state, flight, pool: False)
 
 
-def never_runs_suspects(patch):
-    patch.setattr(step, "dispatch_isolated", nothing)
+def never_runs_isolated_jobs(patch):
+    patch.setattr(handling, "dispatch_isolated", nothing)
 
 
-def reckons_with_suspects_that_wait(patch):
+def reckons_with_isolated_jobs_that_wait(patch):
     def none_waits(original, state, pool, now, out):
         before = [(child, child.waits) for child in pool.alone]
         for child, _ in before:
@@ -395,7 +397,7 @@ def reckons_with_suspects_that_wait(patch):
         for child, number in before:
             child.waits = number
 
-    wrap(patch, step, "dispatch_isolated", none_waits)
+    wrap(patch, handling, "dispatch_isolated", none_waits)
 
 
 def blames_nobody_for_a_crash(patch):
@@ -473,9 +475,9 @@ MUTANTS = [
     never_hears_that_they_go_on,
     keeps_who_stood_in,
     gives_work_to_who_stood_in,
-    runs_suspects_among_others,
-    never_runs_suspects,
-    reckons_with_suspects_that_wait,
+    runs_isolated_jobs_among_others,
+    never_runs_isolated_jobs,
+    reckons_with_isolated_jobs_that_wait,
     blames_nobody_for_a_crash,
     lets_a_run_that_was_ended_say_how_it_ended,
     tells_nobody_of_the_end_of_what_is_linked,
@@ -491,7 +493,7 @@ FIRST_SEED = {
     does_not_hear_of_cancellations: 65,
     drops_deliveries_that_come_while_it_stops: 70,
     runs_what_was_cancelled_while_it_waited: 34,
-    reckons_with_suspects_that_wait: 1000156,
+    reckons_with_isolated_jobs_that_wait: 1000156,
     tells_nobody_of_the_end_of_what_is_linked: 1000117,
     never_hears_that_they_go_on: 1000069,
     forgets_when_the_budget_is_there_again: 1000041,
@@ -504,7 +506,7 @@ FIRST_SEED = {
 @pytest.mark.parametrize(
     "plant",
     # A third of them in each run, all in the full form.
-    [pytest.param(plant, marks=[pytest.mark.proof] if place % 3 else []) for place, plant in enumerate(MUTANTS)],
+    [pytest.param(plant, marks=[pytest.mark.proof] if index % 3 else []) for index, plant in enumerate(MUTANTS)],
     ids=lambda plant: plant.__name__,
 )
 def test_a_planted_fault_is_caught(plant, monkeypatch):

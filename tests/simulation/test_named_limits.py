@@ -18,9 +18,9 @@ pytestmark = pytest.mark.slow
 
 RATE = SharedLimit("provider", interval_s=0.1)
 SLOW_RATE = SharedLimit("provider", interval_s=6.0)
-PLACES = SharedLimit("provider", concurrency_max=2)
+PERMITS = SharedLimit("provider", concurrency_max=2)
 EACH_RATE = SharedLimit("customer", interval_s=1.0, by=KEY)
-EACH_PLACE = SharedLimit("customer", concurrency_max=1, by=KEY)
+EACH_PERMIT = SharedLimit("customer", concurrency_max=1, by=KEY)
 EACH_LOOSE = SharedLimit("customer", interval_s=0.001, by=KEY)
 JITTER_S = 0.08
 """How much closer than its interval two starts of a rate may be."""
@@ -62,7 +62,7 @@ def assert_holds(cluster, limit):
 @pytest.mark.proof_variants("1-False|3-True")
 @on_any_broker
 @pytest.mark.parametrize("nodes", [1, 3])
-@pytest.mark.parametrize("limit", [RATE, PLACES])
+@pytest.mark.parametrize("limit", [RATE, PERMITS])
 def test_two_tasks_share_one_limit_and_use_all_of_it(make, limit, nodes, has_lanes):
     cluster = make(nodes, options={"has_lanes": has_lanes}, t=[limit], u=[limit])
     cluster.send("a" * 150, "t")
@@ -74,9 +74,9 @@ def test_two_tasks_share_one_limit_and_use_all_of_it(make, limit, nodes, has_lan
     assert min(counts) >= 40
 
 
-@pytest.mark.parametrize("limit", [RATE, PLACES])
+@pytest.mark.parametrize("limit", [RATE, PERMITS])
 @pytest.mark.parametrize("others", [[], [EACH_LOOSE]])
-def test_a_task_on_another_worker_gets_its_turn_beside_a_backlog(make, limit, others):
+def test_a_task_on_another_worker_gets_to_start_beside_a_backlog(make, limit, others):
     cluster = make(t=[limit], u=[limit, *others])
     cluster.nodes.append(Node(cluster, queue="other"))
     cluster.send("a" * 300, "t")
@@ -92,7 +92,7 @@ def test_a_task_on_another_worker_gets_its_turn_beside_a_backlog(make, limit, ot
 @pytest.mark.proof_variants("^20-total(1-each1-(3|1-False)|2-each2-(1|3-False))")
 @on_any_broker
 @pytest.mark.parametrize("nodes", [1, 3])
-@pytest.mark.parametrize(("total", "each"), [(RATE, EACH_RATE), (PLACES, EACH_RATE), (RATE, EACH_PLACE)])
+@pytest.mark.parametrize(("total", "each"), [(RATE, EACH_RATE), (PERMITS, EACH_RATE), (RATE, EACH_PERMIT)])
 @pytest.mark.parametrize("customers", [2, 20])
 def test_a_limit_for_each_customer_holds_together_with_one_for_all(make, total, each, customers, nodes, has_lanes):
     cluster = make(nodes, run_s=0.5 if each.concurrency_max else 0.2, options={"has_lanes": has_lanes}, t=[total, each])
@@ -131,7 +131,7 @@ def test_customers_that_wait_for_their_own_limit_do_not_hold_up_a_new_one(make):
 
 
 @pytest.mark.proof_variants("total1")
-@pytest.mark.parametrize(("total", "per_s"), [(RATE, 10), (PLACES, 10), (SLOW_RATE, 1 / 6)])
+@pytest.mark.parametrize(("total", "per_s"), [(RATE, 10), (PERMITS, 10), (SLOW_RATE, 1 / 6)])
 def test_many_customers_take_turns_at_one_limit_and_wait_in_the_store(make, total, per_s):
     customers = 150 if per_s > 1 else 60
     cluster = make(t=[total, EACH_LOOSE])
@@ -195,7 +195,7 @@ def test_a_concurrency_can_be_added_changed_and_reset(make):
 
 def test_nodes_with_two_definitions_of_a_limit_stay_within_the_wider_one(make):
     wider = SharedLimit("provider", concurrency_max=4)
-    cluster = make(t=[PLACES, EACH_LOOSE])
+    cluster = make(t=[PERMITS, EACH_LOOSE])
     cluster.tasks = {"t": TaskPolicy("t", limits=TaskLimits(shared=(wider,)))}
     cluster.nodes.append(Node(cluster))
     cluster.send("abc" * 40)
@@ -210,7 +210,7 @@ def test_nodes_with_two_definitions_of_a_limit_stay_within_the_wider_one(make):
 def test_limits_hold_and_every_task_runs_although_nodes_are_killed(make, seed, has_lanes):
     chance = random.Random(seed)
     total = SharedLimit("provider", interval_s=0.05, concurrency_max=4)
-    each = (EACH_RATE, EACH_PLACE)[seed % 2]
+    each = (EACH_RATE, EACH_PERMIT)[seed % 2]
     options = {"crash_limit": 1000, "lease_s": 3.0}
     run_s = chance.choice((0.01, 0.7))
     cluster = make(3, run_s, options={**options, "has_lanes": has_lanes}, t=[total, each], u=[total], v=[each])
@@ -219,7 +219,7 @@ def test_limits_hold_and_every_task_runs_although_nodes_are_killed(make, seed, h
             cluster.send([chance.randrange(8) for _ in range(3)], task, knows_lanes=seed < 3)
         cluster.run(chance.random() * 2)
         if chance.random() < 0.5:
-            chance.choice(cluster.nodes).kill(keeps_places=True)
+            chance.choice(cluster.nodes).kill(keeps_permits=True)
             cluster.nodes.append(Node(cluster, **options))
     cluster.run(90)
     assert len({n for _, what, _, _, n in cluster.log if what == "-"}) == 108

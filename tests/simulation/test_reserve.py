@@ -1,4 +1,4 @@
-"""Places that nodes take for prefetched jobs, in a cluster of engines with a virtual clock."""
+"""Permits that nodes take for prefetched jobs, in a cluster of engines with a virtual clock."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from support.simulated_lanes import Cluster, Node
 
 pytestmark = pytest.mark.slow
 
-PLACES = 20
-LIMIT = SharedLimit("provider", concurrency_max=PLACES)
+PERMITS = 20
+LIMIT = SharedLimit("provider", concurrency_max=PERMITS)
 TASKS = (TaskPolicy("t", limits=TaskLimits(shared=(LIMIT,))), TaskPolicy("paced", limits=TaskLimits(0.02)))
 SHORT_S = 0.01
 LONG_S = 100.0
@@ -49,33 +49,33 @@ def run_until_reserve(cluster):
 
 
 def add_rival(cluster):
-    """Add and return a node that could use all the places for long jobs."""
-    rival = Node(cluster, queue="other", slots=PLACES + 5, run_s=LONG_S, **OPTIONS)
+    """Add and return a node that could use all the permits for long jobs."""
+    rival = Node(cluster, queue="other", slots=PERMITS + 5, run_s=LONG_S, **OPTIONS)
     cluster.nodes.append(rival)
     cluster.send("a" * rival.slots, queue="other")
     return rival
 
 
-def stored_places(cluster):
+def stored_permits(cluster):
     (bucket,) = LimitTable(cluster.store.kv).read_buckets([(LIMIT, "")])
     return sum(bucket.record.running.values())
 
 
 @on_any_broker
-def test_short_jobs_share_their_requests_and_leave_no_place_taken(make, has_lanes):
+def test_short_jobs_share_their_requests_and_leave_no_permit_taken(make, has_lanes):
     cluster = make(200, has_lanes=has_lanes)
     cluster.run(2.2)
     assert len(cluster.starts()) == 200
     assert cluster.requests <= 40
-    assert stored_places(cluster) == 0
+    assert stored_permits(cluster) == 0
 
 
 def test_the_releases_of_a_reserve_are_not_written_one_by_one(make):
     cluster = make()
     run_until_reserve(cluster)
-    places = stored_places(cluster)
+    permits = stored_permits(cluster)
     cluster.run(3 * SHORT_S)
-    assert stored_places(cluster) == places
+    assert stored_permits(cluster) == permits
 
 
 @with_any_prefetch
@@ -83,19 +83,19 @@ def test_long_jobs_get_no_reserve(make, prefetch_multiplier):
     cluster = make(run_s=0.1, prefetch_multiplier=prefetch_multiplier)
     for _ in range(30):
         cluster.run(0.03)
-        assert stored_places(cluster) == 1
+        assert stored_permits(cluster) == 1
 
 
 @pytest.mark.parametrize("nodes", [2, 4])
-def test_the_reserves_of_all_nodes_leave_half_of_the_places_and_every_node_busy(make, nodes):
+def test_the_reserves_of_all_nodes_leave_half_of_the_permits_and_every_node_busy(make, nodes):
     cluster = make(300, nodes=nodes)
     reserves = []
     for _ in range(40):
         cluster.run(SHORT_S)
         reserves.append(sum(len(node.queued) for node in cluster.nodes))
         assert all(node.running for node in cluster.nodes)
-        assert stored_places(cluster) <= PLACES / 2 + len(cluster.nodes)
-    assert 0 < max(reserves) < PLACES / 2
+        assert stored_permits(cluster) <= PERMITS / 2 + len(cluster.nodes)
+    assert 0 < max(reserves) < PERMITS / 2
 
 
 @on_any_broker
@@ -107,10 +107,10 @@ def test_a_reserve_goes_to_a_node_that_has_slots_for_it(make, run_s, prefetch_mu
     node.run_s = run_s
     rival = add_rival(cluster)
     cluster.run(0)
-    assert len(rival.running) >= PLACES / 2
+    assert len(rival.running) >= PERMITS / 2
     cluster.run(0.4)
-    assert len(rival.running) >= PLACES - node.slots
-    assert cluster.most_at_once() == PLACES
+    assert len(rival.running) >= PERMITS - node.slots
+    assert cluster.most_at_once() == PERMITS
 
 
 @on_any_broker
@@ -128,26 +128,26 @@ def test_a_reserve_that_must_not_run_is_given_back(make, cause, has_lanes):
     rival = add_rival(cluster)
     cluster.run(0.15)
     assert {str(number) for _, number in cluster.starts()}.isdisjoint(ids)
-    assert len(rival.running) + len(node.running) == PLACES
-    assert cluster.most_at_once() == PLACES
+    assert len(rival.running) + len(node.running) == PERMITS
+    assert cluster.most_at_once() == PERMITS
 
 
-def test_the_reserve_of_a_killed_node_leaves_half_of_the_places_and_ends_with_its_lease(make):
+def test_the_reserve_of_a_killed_node_leaves_half_of_the_permits_and_ends_with_its_lease(make):
     cluster = make()
-    run_until_reserve(cluster).kill(keeps_places=True)
+    run_until_reserve(cluster).kill(keeps_permits=True)
     rival = add_rival(cluster)
     cluster.run(0)
-    assert PLACES / 2 <= len(rival.running) < PLACES
+    assert PERMITS / 2 <= len(rival.running) < PERMITS
     cluster.run(LEASE_S + 0.2)
-    assert len(rival.running) == PLACES
+    assert len(rival.running) == PERMITS
 
 
 def test_the_reserve_of_a_killed_node_is_removed_although_the_limit_is_never_reached(make):
     cluster = make(200)
-    run_until_reserve(cluster).kill(keeps_places=True)
+    run_until_reserve(cluster).kill(keeps_permits=True)
     cluster.nodes.append(Node(cluster, slots=1, **OPTIONS))
     cluster.run(5)
-    assert stored_places(cluster) == 0
+    assert stored_permits(cluster) == 0
 
 
 @pytest.mark.parametrize("override", [Override(concurrency_max=1), Override(rate="1000/s")])
@@ -158,7 +158,7 @@ def test_a_tighter_limit_ends_the_reserve(make, override):
     cluster.run(0.1)
     for _ in range(10):
         cluster.run(SHORT_S)
-        assert stored_places(cluster) == 1
+        assert stored_permits(cluster) == 1
 
 
 @pytest.mark.parametrize("task", ["free", "paced"])
@@ -177,15 +177,15 @@ def test_other_tasks_run_among_the_jobs_of_a_reserve(make, task):
 def test_the_limit_holds_and_every_job_runs_whatever_happens_to_the_nodes(make, seed, has_lanes):
     chance = random.Random(seed)
     cluster = make(0, has_lanes=has_lanes)
-    cluster.nodes.append(Node(cluster, queue="other", slots=PLACES + 5, run_s=0.3, **OPTIONS))
+    cluster.nodes.append(Node(cluster, queue="other", slots=PERMITS + 5, run_s=0.3, **OPTIONS))
     for _ in range(4):
         cluster.send("a" * 40)
         node = run_until_reserve(cluster)
-        cluster.send("a" * PLACES, queue="other")
+        cluster.send("a" * PERMITS, queue="other")
         node.run_s = chance.choice((SHORT_S, 0.04, 0.5))
         cluster.run(chance.random() * 0.1)
         if chance.random() < 0.5:
-            node.kill(keeps_places=True)
+            node.kill(keeps_permits=True)
             cluster.nodes.insert(0, Node(cluster, slots=1, **OPTIONS))
         else:
             node.events.append(ev.PausesChanged(frozenset("t")))
@@ -194,13 +194,13 @@ def test_the_limit_holds_and_every_job_runs_whatever_happens_to_the_nodes(make, 
             node.run_s = SHORT_S
         cluster.run(15)
     finished = [number for _, what, _, _, number in cluster.log if what == "-"]
-    assert sorted(finished) == list(range(4 * (40 + PLACES)))
-    assert cluster.most_at_once() <= PLACES
+    assert sorted(finished) == list(range(4 * (40 + PERMITS)))
+    assert cluster.most_at_once() <= PERMITS
     assert not any(node.state.limits.permits for node in cluster.nodes)
 
 
 @on_any_broker
-def test_a_backlog_that_uses_every_place_leaves_turns_to_the_same_task_in_another_queue(make, has_lanes):
+def test_a_backlog_that_uses_every_permit_leaves_permits_to_the_same_task_in_another_queue(make, has_lanes):
     cluster = make(run_s=0.1, has_lanes=has_lanes)
     LimitTable(cluster.store.kv).change_override(LIMIT.name, "", lambda _: Override(concurrency_max=1))
     cluster.run(0.25)

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 ROUND_S = 300
 """The time in which a call that waits long returns about once, and a changed limit takes effect."""
 LATE_MAX_S = 1.0
-"""How long a turn may go unused while nodes queue up for it."""
+"""How long a token may go unused while nodes queue up for it."""
 
 
 def rate(interval_s, **more):
@@ -100,7 +100,7 @@ def test_a_node_that_knows_nothing_learns_of_the_long_waits_in_one_round(make):
 
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("interval_s", [5.0, 60.0])
-def test_a_long_line_of_one_key_returns_rarely_and_misses_no_turn(make, interval_s, nodes):
+def test_a_long_line_of_one_key_returns_rarely_and_misses_no_token(make, interval_s, nodes):
     cluster = make(nodes, t=rate(interval_s))
     cluster.send("a" * 2000)
     cluster.run(ROUND_S + 2)
@@ -109,14 +109,14 @@ def test_a_long_line_of_one_key_returns_rarely_and_misses_no_turn(make, interval
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_a_call_that_has_been_away_for_minutes_starts_with_its_turn(make, nodes):
+def test_a_call_that_has_been_away_for_minutes_starts_with_its_token(make, nodes):
     cluster = make(nodes, t=rate(400.0))
     arrive(cluster, 600)
     cluster.run(402)
     assert_on_time(cluster, range(600), 400.0, count=2)
 
 
-def test_calls_that_expire_before_their_turn_do_not_keep_a_later_one_away(make):
+def test_calls_that_expire_before_their_token_do_not_keep_a_later_one_away(make):
     cluster = make(t=rate(60.0))
     cluster.send("a" * 600, expires=datetime.fromtimestamp(cluster.clock.wall() + 50, timezone.utc))
     cluster.send("a" * 2)
@@ -136,7 +136,7 @@ def test_calls_that_wait_briefly_keep_their_rate_beside_those_that_wait_long(mak
 @pytest.mark.parametrize(
     "limits", [rate(0.0, concurrency_max=1), rate(0.5, concurrency_max=1)], ids=["alone", "with a rate"]
 )
-def test_a_place_that_comes_free_after_a_long_run_is_used_by_a_long_line(make, limits):
+def test_a_permit_that_comes_free_after_a_long_run_is_used_by_a_long_line(make, limits):
     cluster = make(2, t=limits)
     cluster.run_s = 60.0
     cluster.send("a" * 700)

@@ -92,7 +92,7 @@ def test_a_poisonous_task_is_buried_after_three_crashes_and_its_neighbours_are_u
 
 def test_a_stop_in_the_middle_repeats_nothing():
     tasks = [tiny(number, duration_s=0.003) for number in range(300)]
-    faults = [Fault(1.1 + step * 0.7, "stop", 4, 0.5) for step in range(4)]
+    faults = [Fault(1.1 + index * 0.7, "stop", 4, 0.5) for index in range(4)]
     report = simulate(2, plan(tasks, EnginePolicy((PoolPolicy("prefork", 2),)), nodes=2, faults=faults, seed=2))
     assert not report.violations, report.text()
     began = [fact.task for fact in report.history if fact.what == "began"]
@@ -104,7 +104,7 @@ def test_with_a_pinned_prefetch_nothing_is_handed_back_while_the_node_lives():
     policy = EnginePolicy((PoolPolicy("prefork", 2),), prefetch_multiplier=4)
     report = simulate(1, plan(tasks, policy))
     assert not report.violations, report.text()
-    assert not [fact for fact in report.history if fact.what == "released"]
+    assert not [fact for fact in report.history if fact.what == "requeued"]
 
 
 # ---------------------------------------------------------------- several pools
@@ -122,7 +122,7 @@ def test_a_full_pool_does_not_starve_another_pool():
     assert not report.violations, report.text()
     assert max(at for task, at in ended(report).items() if task.startswith("await")) < 4.5
     asides = [fact for fact in report.history if fact.what == "aside"]
-    assert len(asides) < 20 * EnginePolicy().deferrals_per_s_max, "half of it goes round each second"
+    assert len(asides) < 20 * EnginePolicy().set_aside_per_s_max, "half of it goes round each second"
 
 
 def test_an_unused_pool_is_not_started():

@@ -152,10 +152,10 @@ class Node:
         wait_s = self.permits.flush()
         self.flush_at = inf if wait_s is None else self.cluster.clock.monotonic() + wait_s
 
-    def kill(self, keeps_places=False):
+    def kill(self, keeps_permits=False):
         self.cluster.log += [(self.cluster.clock.monotonic(), "killed", *call) for _, call in self.running.values()]
         self.cluster.nodes.remove(self)
-        if not keeps_places:
+        if not keeps_permits:
             self.permits.close()
         self.broker.end_lease()
 

@@ -301,7 +301,7 @@ class SimChild:
         """The claims whose bodies it is in, as the shared page shows them."""
         return [body.job.arrival.delivery.receipt for body in self.running.values() if body.job.final_state is None]
 
-    def placed(self) -> list[Receipt]:
+    def accounted_for(self) -> list[Receipt]:
         """The claims that are in its hands."""
         jobs = [job for job, _ in self.queue] + [body.job for body in self.running.values()]
         return [job.arrival.delivery.receipt for job in jobs]

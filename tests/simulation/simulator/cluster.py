@@ -26,8 +26,8 @@ _SWEEP_S = 0.5
 _QUIET_WITHIN_S = 45.0
 """A healthy cluster must be through with everything in this time: three crashes, leases, long tasks and limits."""
 _GRACES: tuple[float | None, ...] = (None, 0.0, 0.3, 2.0, 10.0)
-_TURNS_MAX = 20_000
-"""A simulation that takes more turns than this in one simulated second goes round in circles."""
+_ITERATIONS_MAX = 20_000
+"""A simulation that takes more iterations than this in one simulated second goes round in circles."""
 
 
 class Report(Struct, frozen=True):
@@ -192,7 +192,7 @@ class Cluster:
     def _cancel(self, fault: Fault) -> None:
         world = self.world
         tasks = [task.id for task in self.plan.tasks]
-        chosen = tuple(sorted({tasks[(fault.a + step) % len(tasks)] for step in range(1 + fault.a % 3)}))
+        chosen = tuple(sorted({tasks[(fault.a + offset) % len(tasks)] for offset in range(1 + fault.a % 3)}))
         running = [
             body.plan.id
             for node in self.nodes.values()
@@ -249,14 +249,14 @@ def simulate(seed: int, plan: Plan | None = None) -> Report:
     watchers: list[Watcher] = [*safety_checkers(), *sharing_checkers(), promptness]
     world = SimWorld(plan if plan is not None else plan_of(seed), watchers)
     cluster = Cluster(world, promptness)
-    turns, second = 0, 0.0
+    iterations, second = 0, 0.0
     try:
-        while not cluster.done and world.turn():
-            turns += 1
+        while not cluster.done and world.advance():
+            iterations += 1
             if world.now >= second:
-                turns, second = 0, world.now + 1.0
-            if turns > _TURNS_MAX:
-                world.violation(f"more than {_TURNS_MAX} turns in a second: something goes round in circles")
+                iterations, second = 0, world.now + 1.0
+            if iterations > _ITERATIONS_MAX:
+                world.violation(f"more than {_ITERATIONS_MAX} iterations in a second: something goes round in circles")
                 break
     except AssertionError as error:
         world.violation(f"an invariant of the engine broke: {error!r}")
@@ -274,9 +274,9 @@ def main(arguments: list[str]) -> int:
         report = simulate(int(argument))
         for fact in report.history:
             receipt = "" if fact.receipt is None else f" {fact.receipt.key}/{fact.receipt.attempt}"
-            place = f"node {fact.node} child {fact.child} {fact.task}#{fact.seq}{receipt}"
+            where = f"node {fact.node} child {fact.child} {fact.task}#{fact.seq}{receipt}"
             note = f" {fact.state}" * bool(fact.state) + f" {fact.number:g}" + " yes" * fact.flag
-            sys.stdout.write(f"{fact.at:9.4f} {fact.what:<12} {place}{note}\n")
+            sys.stdout.write(f"{fact.at:9.4f} {fact.what:<12} {where}{note}\n")
         sys.stdout.write(report.text() + "\n")
         status |= bool(report.violations)
     return status

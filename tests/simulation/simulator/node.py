@@ -43,7 +43,7 @@ from support.engine_events import in_batches
 RENEW_S = 2.0
 """A node renews its lease this often."""
 _THINK_S = 0.0001
-"""A node gathers what comes within about this time into one step."""
+"""A node gathers what comes within about this time into one pass."""
 _COMMIT_S = 0.0015
 _CLAIM_S = 0.0008
 
@@ -105,7 +105,7 @@ class SimNode:
         return Now(self.world.now, self.world.now + WALL + self.wall_offset)
 
     def hear(self, event: Event) -> None:
-        """An event for the next step."""
+        """An event for the next pass."""
         if self.alive:
             self._inbox.append(event)
             self._pump_soon(self.world.now + self.world.rng.uniform(0.0, _THINK_S))
@@ -375,11 +375,11 @@ class SimNode:
 
     def unplaced(self) -> set[Receipt]:
         """Claims that are in no child and are not being settled: the engine sits on them."""
-        placed = {item.receipt for item in self._to_settle}.union(self._to_record)
+        accounted_for = {item.receipt for item in self._to_settle}.union(self._to_record)
         for child in self.children.values():
             if child.alive:
-                placed.update(child.placed())
-        return self.held.keys() - placed
+                accounted_for.update(child.accounted_for())
+        return self.held.keys() - accounted_for
 
     def _gone(self, what: str) -> None:
         self.alive = False

@@ -62,7 +62,7 @@ class TaskPlan(Struct, frozen=True, gc=False):
     stubborn: bool = False
     """It catches soft limits and, where it shares its process, hard ones."""
     hogs: bool = False
-    """Nothing else in its process gets a turn while it runs, not even the reader of recalls."""
+    """Nothing else in its process gets to run while it runs, not even the reader of recalls."""
     soft_s: float | None = None
     hard_s: float | None = None
     delay_s: float = 0.0
@@ -212,10 +212,10 @@ def mixed_plan_of(seed: int) -> Plan:
         pools=_pools(rng),
         prefetch_multiplier=rng.choice((None, None, None, None, None, None, 0, 1, 4)),
         task_unknown=rng.choice(("park", "fail")),
-        deferrals_per_s_max=rng.choice((512, 512, 64)),
+        set_aside_per_s_max=rng.choice((512, 512, 64)),
     )
     names = [pool.name for pool in policy.pools]
-    tasks = [_placed(rng, _task(rng, number), names) for number in range(rng.choice((3, 12, 30, 60, 120)))]
+    tasks = [_with_pool(rng, _task(rng, number), names) for number in range(rng.choice((3, 12, 30, 60, 120)))]
     for number in range(rng.choice((0, 0, 1, 4, 12))):
         tasks += _family(rng, f"p{number}", names, rng.choice((1, 1, 2, 3)))
     calm = rng.random() < 0.4
@@ -241,7 +241,7 @@ def _pools(rng: random.Random) -> tuple[PoolPolicy, ...]:
     return rng.choices(pools, (40, 20, 10, 10, 12, 8))[0]
 
 
-def _placed(rng: random.Random, task: TaskPlan, pools: list[str]) -> TaskPlan:
+def _with_pool(rng: random.Random, task: TaskPlan, pools: list[str]) -> TaskPlan:
     """The task with a wish for a pool, maybe, and with links, maybe."""
     wish = rng.choice((None, *pools, "threads"))
     name = f"{task.task}@{wish}" if wish and task.task != "unknown" else task.task

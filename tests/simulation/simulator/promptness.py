@@ -152,7 +152,7 @@ class Promptness:
             most = sum(max(len(child.running), per_slot * _slots(child)) for child in children)
             most += per_slot * sum(1 for at in self._resumed if at > fact.at - lately_s)
         if len(policy.pools) > 1:
-            most += policy.deferrals_per_s_max // 2 + sum(
+            most += policy.set_aside_per_s_max // 2 + sum(
                 pool.children * pool.slots for pool in policy.pools if pool.on_demand
             )
         # A child that died is still reckoned with until the node has heard of it.
@@ -223,7 +223,7 @@ class Promptness:
         return self._idle_since.setdefault(key, now)
 
     def _hosts(self, node: SimNode, pool: PoolPolicy) -> list[SimChild]:
-        """The children that any task of this pool can run in, not those that run suspects."""
+        """The children that any task of this pool can run in, not those that run isolated jobs."""
         known = node.state.children
         return [
             child
@@ -314,4 +314,4 @@ def budget_s(world: SimWorld) -> float:
     if len(world.plan.policy.pools) == 1:
         return 0.0
     others = sum(1 for row in world.store.rows.values() if row.state in {"ready", "claimed"})
-    return _BUDGET_S + 2.0 * others / world.plan.policy.deferrals_per_s_max
+    return _BUDGET_S + 2.0 * others / world.plan.policy.set_aside_per_s_max

@@ -101,7 +101,7 @@ class EndedAsTold:
 
 
 class AsideWithinBudget:
-    """Checks that a node releases a bounded number of messages because a pool is full, and only with short delays."""
+    """Checks that a node requeues a bounded number of messages because a pool is full, and only with short delays."""
 
     def __init__(self) -> None:
         self._crashes: dict[str, float] = {}
@@ -121,7 +121,7 @@ class AsideWithinBudget:
             lately.append(fact.at)
             while lately[0] <= fact.at - 1.0:
                 lately.popleft()
-            if len(lately) > policy.deferrals_per_s_max + _ASIDE_MORE:
+            if len(lately) > policy.set_aside_per_s_max + _ASIDE_MORE:
                 world.violation(f"node {fact.node} set {len(lately)} messages aside within a second")
 
     def end(self, world: SimWorld) -> None:
@@ -142,14 +142,14 @@ class OneAtATime:
 
     def see(self, world: SimWorld, fact: Fact) -> None:
         """Take in one fact."""
-        place = (fact.node, fact.child)
+        child_key = (fact.node, fact.child)
         if fact.what in {"began", "concluding"}:
             self._judge(world, fact)
-            self._active[place] = (fact.seq, fact.at)
-        elif fact.what in {"waits", "resumes"} and place in self._active:
-            self._active[place] = (fact.seq, inf if fact.what == "waits" else fact.at)
-        elif fact.what in {"ended", "cut", "crashed"} and self._active.get(place, (0, 0.0))[0] == fact.seq:
-            self._active.pop(place, None)
+            self._active[child_key] = (fact.seq, fact.at)
+        elif fact.what in {"waits", "resumes"} and child_key in self._active:
+            self._active[child_key] = (fact.seq, inf if fact.what == "waits" else fact.at)
+        elif fact.what in {"ended", "cut", "crashed"} and self._active.get(child_key, (0, 0.0))[0] == fact.seq:
+            self._active.pop(child_key, None)
 
     def _judge(self, world: SimWorld, fact: Fact) -> None:
         policy, faults = world.plan.policy, world.plan.faults

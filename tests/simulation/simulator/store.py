@@ -149,7 +149,7 @@ class SimStore:
         if verdict.crashed:
             row.crashes += 1
             self._tell("counted", task=row.message.id, number=row.crashes)
-        self._tell("released", task=row.message.id)
+        self._tell("requeued", task=row.message.id)
         self._on_ready(row.ready_at)
 
     def extend(self, node: int, receipts: Iterable[Receipt], now: float) -> list[Receipt]:

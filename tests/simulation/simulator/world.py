@@ -79,7 +79,7 @@ class SimWorld:
         """Do this in a while."""
         self.at(self.now + delay_s, act, *args)
 
-    def turn(self) -> bool:
+    def advance(self) -> bool:
         """Do the next thing; False when there is none."""
         if not self._queue:
             return False

@@ -7,7 +7,7 @@ node claims it, sees the revocation and stores the state REVOKED. That can take 
 - `make_revoked_due` ends the delay of the revoked messages that other tasks wait for.
 
 A message runs *in the name of* a call if revoking that call also revokes the message. For example, a step runs in the
-name of its workflow. Such calls are the *owners* of the message (`celeriac._core.model.marks.cancel_scope`).
+name of its workflow. Such calls are the *ancestors* of the message (`celeriac._core.model.marks.cancel_scope`).
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def _may_be_step(task_id: str) -> bool:
 
 
 def _holds_up_others(message: Message) -> bool:
-    """Return whether a message is in an ordered lane, has an owner, or may have callbacks, a chain or a chord."""
+    """Return whether a message is in an ordered lane, has an ancestor, or may have callbacks, a chain or a chord."""
     try:
         return message.ordered or bool(scope_of(message).ancestors) or decode_head(message).linked
     except CeleriacError:  # this process cannot decode the message, but a node may, and may find that others wait
@@ -97,8 +97,8 @@ def unclaimed_unfinished_ids(
     The caller stores REVOKED for these ids. A call is left out while a worker has claimed a message in its name. That
     message may be running and may still succeed or fail, and its result must not replace a final state.
 
-    The order of the steps matters. The revocation is stored first, so a message that is unclaimed afterwards can no
-    longer start. The claims are read next and the results last. A worker writes a result before it releases the claim,
+    The order of the requests matters. The revocation is stored first, so a message that is unclaimed afterwards can no
+    longer start. The claims are read next and the results last. A worker writes a result before it settles the message,
     so a task that finishes meanwhile is seen in one of the two reads.
 
     Args:
@@ -119,10 +119,10 @@ def unclaimed_unfinished_ids(
     ]
 
 
-def ids_working_for(owner: str | None, messages: Iterable[Message]) -> set[str]:
-    """Return the `revocable_ids` of those messages that run in the name of a call, or of all if `owner` is None."""
-    if owner is not None:
-        messages = [message for message in messages if owner in scope_of(message).ancestors]
+def ids_working_for(ancestor: str | None, messages: Iterable[Message]) -> set[str]:
+    """Return the `revocable_ids` of those messages that run in the name of a call, or of all if `ancestor` is None."""
+    if ancestor is not None:
+        messages = [message for message in messages if ancestor in scope_of(message).ancestors]
     return set(revocable_ids(*messages))
 
 

@@ -5,8 +5,8 @@ with real processes. Its decisions are therefore made by a state machine that us
 (`worker/node/loop.py`) reports what has happened as *events*, and carries out the *effects* that the engine returns.
 `tests/simulation/` runs the same engine through thousands of crashes.
 
-Read `handling.py` first, with `events.py`, `effects.py` and `state.py` beside it. A *job* is a message that the node has
-claimed. `demand.py` asks for messages, `arrivals.py` examines each one, `dispatch.py` gives the job to a child,
+Read `handling.py` first, with `events.py`, `effects.py` and `state.py` beside it. A *job* is a message that the node
+has claimed. `demand.py` asks for messages, `arrivals.py` examines each one, `dispatch.py` gives the job to a child,
 `running.py` follows it there, and `settle.py` decides how it leaves the node. Limited jobs are described in
 `_core/limits/__init__.py`. With several pools, `pool_use.py` decides which of them the node claims for.
 
@@ -30,8 +30,8 @@ Calls that do not fit their task
 During a deploy, a worker may receive a call whose arguments do not fit the signature that the task has in its version
 of the code. Such a call is *unfit*, and another worker may be able to run it. The child recognizes it by its error
 (`_core/rules/unfit.py`). `unfit.py` then *parks* the message, which sets it aside in the broker until a worker requeues
-it. A property of the message records when it was first found unfit (`_core/model/marks/unfit.py`). `operations/deployment/release.py`
-finds such calls before a deploy.
+it. A property of the message records when it was first found unfit (`_core/model/marks/unfit.py`).
+`operations/deployment/release.py` finds such calls before a deploy.
 
 Shutdown
 --------

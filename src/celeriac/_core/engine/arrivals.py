@@ -1,8 +1,8 @@
 """The engine's first decision about each message that the node has claimed.
 
-`handle_events` calls `on_delivered` with the messages of one claim. A message that is to run becomes a *job* (`InFlightJob`) and
-joins the *backlog* of its pool, where it waits until `celeriac._core.engine.dispatch` assigns it to a child. Most
-messages are *plain*, which means that they need none of the checks below, and are queued in bulk
+`handle_events` calls `on_delivered` with the messages of one claim. A message that is to run becomes a *job*
+(`InFlightJob`) and joins the *backlog* of its pool, where it waits until `celeriac._core.engine.dispatch` assigns it to
+a child. Most messages are *plain*, which means that they need none of the checks below, and are queued in bulk
 (`celeriac._core.engine.plain`).
 
 The other messages are examined one by one, and these do not run:
@@ -20,7 +20,7 @@ The other messages are examined one by one, and these do not run:
 If a task ends here and its hooks or other tasks depend on that, the engine queues its *failure path*: a job in which a
 child records the state without running the body (`celeriac._core.engine.settle`). A job with a rate limit or a
 concurrency limit goes to `celeriac._core.engine.admission` instead of the backlog, unless its durable task has *kept
-its places*, which means that it still has its share of the concurrency limits from an earlier run
+its permits*, which means that it still has its share of the concurrency limits from an earlier run
 (`celeriac._core.engine.kept_permits`). A node that is stopping returns all messages to the broker.
 
 This module also tracks which share of the recent jobs must wait for an idle slot, as at-most-once jobs do.
@@ -35,12 +35,12 @@ from msgspec.structs import replace
 
 from celeriac._core.engine.admission import admit, note_claim
 from celeriac._core.engine.blocked_queues import note_streak
-from celeriac._core.engine.deferral import learn_lanes
 from celeriac._core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac._core.engine.events import Arrival, Delivered, KeptPermitsFound, Now
 from celeriac._core.engine.kept_permits import UNANSWERED, look_for_kept_permits, may_have_kept_permits, note_holder
 from celeriac._core.engine.plain import DeliveryBatch, split_claim
 from celeriac._core.engine.pool_use import note_use
+from celeriac._core.engine.search import learn_lanes
 from celeriac._core.engine.settle import ACK, BACK, move_to_lane, revocation_of, schedule_failure_path, settle_arrival
 from celeriac._core.engine.state import (
     ALONE_WAIT_S,
@@ -82,18 +82,18 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: EngineOutp
         out.items.extend(SettleItem(arrival.delivery.receipt, BACK) for arrival in event.arrivals)
         return
 
-    release_at = _release_time(state, now)
+    requeue_at = _requeue_time(state, now)
     state.limits.paused_arrivals = 0
     first_seq = state.next_seq  # the jobs of this claim get this number and higher ones
     once_count = 0  # the new jobs that need an idle slot, most of which run at most once
     limited: list[InFlightJob] = []
 
-    for part in split_claim(state, event.arrivals, release_at):
+    for part in split_claim(state, event.arrivals, requeue_at):
         if isinstance(part, DeliveryBatch):
             _queue_batch(state, part)
             continue
 
-        job = _accept(state, part, release_at, now, out)
+        job = _accept(state, part, requeue_at, now, out)
         if job is None:
             continue
         # Only a property can mark a call as unfit.
@@ -132,19 +132,19 @@ def _is_limited(job: InFlightJob) -> bool:
 
 
 def _is_resuming(state: EngineState, job: InFlightJob) -> bool:
-    """Return whether the state store must first be asked if the job's durable task has kept its places."""
+    """Return whether the state store must first be asked if the job's durable task has kept its permits."""
     return may_have_kept_permits(job) and not job.is_only_compared and job.task.name not in state.limits.paused
 
 
 def on_kept_permits_found(state: EngineState, event: KeptPermitsFound, now: Now, out: EngineOutput) -> None:
-    """Queue a durable job for a slot if its task has kept its places, and otherwise for its limits."""
+    """Queue a durable job for a slot if its task has kept its permits, and otherwise for its limits."""
     job = next((job for job in state.resuming if job.seq == event.seq), None)
-    # The node also renews the places of jobs that are no longer in `resuming`. The answer to that finds no job here.
+    # The node also renews the permits of jobs that are no longer in `resuming`. The answer to that finds no job here.
     if job is None or state.stopping:
         return
 
     state.resuming.remove(job)
-    # `buckets` names the limits under which the task has kept a place. It is None if the state store has not answered.
+    # `buckets` names the limits under which the task has kept a permit. It is None if the state store has not answered.
     if event.buckets is None:
         out.items.append(SettleItem(job.receipt, UNANSWERED))
     elif not event.buckets and _is_limited(job):
@@ -153,8 +153,8 @@ def on_kept_permits_found(state: EngineState, event: KeptPermitsFound, now: Now,
         if event.buckets:
             note_holder(state, job, event.buckets, now)
         needs_isolation = state.needs_isolation(job, state.pool_of(job.task))
-        job.release_at = now.monotonic + ALONE_WAIT_S if needs_isolation else _release_time(state, now)
-        state.backlog_of(job).appendleft(job)  # it goes first, because other calls wait for its places
+        job.requeue_at = now.monotonic + ALONE_WAIT_S if needs_isolation else _requeue_time(state, now)
+        state.backlog_of(job).appendleft(job)  # it goes first, because other calls wait for its permits
 
 
 def _pools_with_work(state: EngineState, limited: list[InFlightJob]) -> list[PoolState]:
@@ -184,7 +184,7 @@ def _queue_batch(state: EngineState, batch: DeliveryBatch) -> None:
         state.default_pool.backlog.extend(batch.jobs)
 
 
-def _release_time(state: EngineState, now: Now) -> float:
+def _requeue_time(state: EngineState, now: Now) -> float:
     """Return when a job that arrives now is handed back if it has found no slot.
 
     If the user has fixed the prefetch (`pinned`), a job waits without limit. The exception is a job that could keep the
@@ -197,7 +197,7 @@ def _release_time(state: EngineState, now: Now) -> float:
     return inf
 
 
-def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, out: EngineOutput) -> InFlightJob | None:
+def _accept(state: EngineState, arrival: Arrival, requeue_at: float, now: Now, out: EngineOutput) -> InFlightJob | None:
     """Return the job of a message that is to run. Settle any other message, or queue its failure path, and return None."""
     head = arrival.head
     delivery = arrival.delivery
@@ -226,7 +226,7 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
 
     if state.mixed and head.task in INTERNAL_TASKS:
         task = _in_served_pool(state, task, delivery)
-    job = InFlightJob(state.take_seq(), arrival, head, task, release_at)
+    job = InFlightJob(state.take_seq(), arrival, head, task, requeue_at)
     job.message_state = _first_message_state(state, job)
     if delivery.crashes and delivery.crashes >= state.policy.crash_limit:
         _fail_at_crash_limit(state, job, now, out)
@@ -275,7 +275,7 @@ def _in_served_pool(state: EngineState, task: TaskPolicy, delivery: Delivery) ->
 def _queue_crashed(state: EngineState, job: InFlightJob, now: Now) -> None:
     """Queue a job whose message has crashed a process before, so that it may need a child of its own."""
     if state.needs_isolation(job, state.pool_of(job.task)):
-        job.release_at = now.monotonic + ALONE_WAIT_S
+        job.requeue_at = now.monotonic + ALONE_WAIT_S
     state.backlog_of(job).append(job)
 
 
@@ -306,7 +306,7 @@ def _learn_once(state: EngineState, pool: PoolState, once_count: int, arrival_co
         # At-most-once jobs need an empty slot and delay the rest of their batch, so hold all for `reserve_s` longer.
         for job in pool.backlog:
             if job.seq >= first_seq and not job.is_failure_path:
-                job.release_at += state.policy.reserve_s
+                job.requeue_at += state.policy.reserve_s
 
 
 def _end_without_run(

@@ -1,10 +1,10 @@
-"""Flow control for several pools on a broker that cannot be searched (see `celeriac._core.engine.deferral` for the others).
+"""Flow control for several pools on a broker that cannot be searched (see `celeriac._core.engine.search` for the others).
 
 The pools of a worker take their messages from the same queues, so a claim may bring a message for a pool that is full.
 Most brokers let the node *search*: it claims past such messages, and returns them. On the others, that is too costly.
 
 While one pool is full and another has room, the node asks for one message at a time. A message for the full pool
-*blocks* its queue: the node releases it, and takes only from its other queues until that pool has room.
+*blocks* its queue: the node requeues it, and takes only from its other queues until that pool has room.
 
 A *streak* is a run of consecutive messages that were all for one pool. The longer it is, the more likely the next
 messages are for that pool too, so the node asks for more of them at once.
@@ -33,7 +33,7 @@ _PASSING_BATCH = 32
 """The size of a request that has to get past the messages of a stalled pool."""
 _DELAY_MIN_S = 1.5
 _DELAY_MAX_S = 60.0
-_DELAY_STEP_S = 0.005
+_DELAY_GAP_S = 0.005
 """Each delayed message returns this much later than the one before, which bounds the load on the broker."""
 
 
@@ -101,11 +101,11 @@ def block_or_delay(state: EngineState, job: InFlightJob, now: Now) -> float:
     """Block the queue of a job that found its pool full, or delay the job if the pool is stalled.
 
     Returns:
-        The delay in seconds with which the caller releases the job's message. It is 0 if the queue was blocked.
+        The delay in seconds with which the caller requeues the job's message. It is 0 if the queue was blocked.
     """
     pool = state.pool_of(job.task)
     if _is_stalled(pool):
-        delay_s = _clamp(pool.delayed_until - now.monotonic + _DELAY_STEP_S, _DELAY_MIN_S, _DELAY_MAX_S)
+        delay_s = _clamp(pool.delayed_until - now.monotonic + _DELAY_GAP_S, _DELAY_MIN_S, _DELAY_MAX_S)
         pool.delayed_until = now.monotonic + delay_s
         return delay_s
     queue = _queue_of(job)

@@ -95,7 +95,7 @@ def _replace_child(
 
 
 def _sort_out(child: ChildState, event: ChildDied, out: EngineOutput) -> tuple[list[InFlightJob], list[InFlightJob]]:
-    """Return the crashed and the unstarted jobs of a dead child. Other jobs are dropped or released here."""
+    """Return the crashed and the unstarted jobs of a dead child. Other jobs are dropped or requeued here."""
     running = set(event.running)
     unstarted: list[InFlightJob] = []
     crashed: list[InFlightJob] = []
@@ -170,7 +170,8 @@ def _crash(
     is_last_attempt_in_shared_pool = pool.shared and state.is_last_attempt(job)
     if is_last_attempt_in_shared_pool and not state.needs_isolation(job, pool):
         # One more crash would bury the job, but it shared its process, so a neighbour may be to blame. No crash is
-        # counted. The cause in its history makes `needs_isolation` true at the next delivery, so that it then runs alone.
+        # counted. The cause in its history makes `needs_isolation` true at the next delivery, so that it then runs
+        # alone.
         out.items.append(SettleItem(job.receipt, Requeue(cause=Cause.PROCESS_DIED), head=job.head))
         return "requeued without counting an attempt"
 

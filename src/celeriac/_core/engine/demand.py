@@ -1,7 +1,7 @@
 """The decision of whether to claim more messages from the broker, and how many.
 
-`handle_events` calls `request_messages` after it has assigned the waiting jobs to children. The node should claim enough
-messages to keep its children busy, but no more, because other workers cannot run a message that this node holds.
+`handle_events` calls `request_messages` after it has assigned the waiting jobs to children. The node should claim
+enough messages to keep its children busy, but no more, because other workers cannot run a message that this node holds.
 
 Each child may hold a number of jobs that is called its *depth* (`celeriac._core.engine.prefetch`). The *capacity* of a
 pool is the number of jobs that would bring all its children to their depth, less the jobs that already wait in the
@@ -18,7 +18,7 @@ Two cases reduce the request:
 - An at-most-once job is acknowledged before it starts, so it must wait for an idle slot and cannot be queued in a
   child. The larger the share of such jobs among recent messages, the fewer messages are requested.
 - In a worker with several pools, a claim may return messages for a pool that is full. If the broker allows it, the node
-  *searches*: it sets those messages aside and claims the ones behind them (`celeriac._core.engine.deferral`). Otherwise
+  *searches*: it sets those messages aside and claims the ones behind them (`celeriac._core.engine.search`). Otherwise
   it stops claiming from that queue for a while (`celeriac._core.engine.blocked_queues`).
 """
 
@@ -29,16 +29,16 @@ from math import inf
 from msgspec import Struct
 
 from celeriac._core.engine.blocked_queues import block_last_queue, request_size, update_blocks
-from celeriac._core.engine.deferral import can_take_messages, expected_capacity, limit_request, postpone_search
 from celeriac._core.engine.effects import RequestMessages
 from celeriac._core.engine.events import Now
 from celeriac._core.engine.prefetch import prefetch_count
+from celeriac._core.engine.search import can_take_messages, expected_capacity, limit_request, postpone_search
 from celeriac._core.engine.state import EngineOutput, EngineState, PoolState
 
 _LIMITED_PER_SLOT = 3
 """The depth for each slot while jobs with a rate limit or a concurrency limit wait for an idle slot.
 
-It is small because every step scans those jobs. `PoolState.limited_reserve` is added, for the limited jobs that will
+It is small because every pass scans those jobs. `PoolState.limited_reserve` is added, for the limited jobs that will
 probably get their permits in advance and can then be prefetched.
 """
 
@@ -70,7 +70,7 @@ def request_messages(state: EngineState, now: Now, out: EngineOutput) -> None:
     # These three matter only if the queues mix the tasks of several pools.
     surplus_jobs = 0
     least_capacity = state.policy.batch_max
-    least_refill = inf  # among the pools that are full now, the least capacity at the previous step
+    least_refill = inf  # among the pools that are full now, the least capacity at the previous pass
 
     pools = state.pools_in_use if state.phase == "serving" else ()
     for pool in pools:
@@ -90,12 +90,12 @@ def request_messages(state: EngineState, now: Now, out: EngineOutput) -> None:
     wanted_count = total_capacity
     state.refill_at = inf
     if len(pools) > 1:
-        # Every full pool had room at the previous step, so it has just taken at least `least_refill` messages.
+        # Every full pool had room at the previous pass, so it has just taken at least `least_refill` messages.
         if 0 < least_refill < inf:
             postpone_search(state, now, least_refill)
         wanted_count = limit_request(state, now, total_capacity, least_capacity, surplus_jobs, has_demand=has_demand)
         # The size of a search is bounded by a budget that refills continuously. With all idle slots counted, the open
-        # request would be too small for them, and would be replaced by a slightly larger one at every step.
+        # request would be too small for them, and would be replaced by a slightly larger one at every pass.
         idle_slots //= 2
 
     # The messages of paused tasks take no slot, so the request grows by as many as the last claim had.

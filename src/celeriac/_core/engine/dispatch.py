@@ -1,7 +1,7 @@
 """The assignment of waiting jobs to the children that will run them.
 
 A *job* is a message that the node has claimed. It waits in the *backlog* of its pool until `handle_events` calls
-`dispatch_backlog`, which happens in every step in which the backlog is not empty, unless the idle slots are being kept
+`dispatch_backlog`, which happens in every pass in which the backlog is not empty, unless the idle slots are being kept
 for jobs with limits. The result is one `RunJobs` effect for each child that gets jobs.
 
 A *slot* is a child's capacity for one running job. Jobs go to idle slots first, one to each child in turn and beginning
@@ -60,9 +60,9 @@ def _fill_slots(
     if len(idle_children) > 1:
         idle_children.sort(key=_load)
 
-    turns = deque(idle_children)
-    while turns and backlog:
-        child = turns.popleft()
+    next_children = deque(idle_children)
+    while next_children and backlog:
+        child = next_children.popleft()
         job = backlog.popleft()
         child.progress_at = now.monotonic
         child.blocked = False
@@ -70,7 +70,7 @@ def _fill_slots(
         if _assign(state, child, job, now, out):
             runs.setdefault(child.id, []).append(job)
         if len(child.in_flight) < child.slots:
-            turns.append(child)
+            next_children.append(child)
 
 
 def _fill_prefetch(state: EngineState, pool: PoolState, children: list[ChildState], runs: Runs, now: Now) -> None:
@@ -191,7 +191,7 @@ def _start_confirmed(state: EngineState, job: InFlightJob, now: Now, out: Engine
     elif job.cancel is not None:
         revoke(state, out, now, job)
     elif may_run and job.acked:  # it has left the broker, so it waits here for another child
-        job.release_at = inf
+        job.requeue_at = inf
         state.backlog_of(job).appendleft(job)
     else:
         hand_back(out, job)

@@ -135,7 +135,7 @@ def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: EngineOut
 def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: EngineOutput, *, is_first: bool) -> None:
     """Interrupt a child's jobs after the grace period, each as soon as it is seen to run.
 
-    `is_first` is True in the first step after the grace period. That step also sets the alarms for killing the
+    `is_first` is True in the first pass after the grace period. That pass also sets the alarms for killing the
     child, and recalls its unstarted jobs.
     """
     for job in child.in_flight.values():

@@ -1,8 +1,8 @@
 """The effects through which the engine tells the node what to do.
 
-The engine makes the node's decisions, but does no I/O. `celeriac._core.engine.handling.handle_events` therefore returns a list of
-the immutable values of this module, and the node's loop (`celeriac.worker.node.loop`) carries them out in order. If an
-effect has an answer, that arrives in a later step as one of the events in `celeriac._core.engine.events`.
+The engine makes the node's decisions, but does no I/O. `celeriac._core.engine.handling.handle_events` therefore returns
+a list of the immutable values of this module, and the node's loop (`celeriac.worker.node.loop`) carries them out in
+order. If an effect has an answer, that arrives in a later pass as one of the events in `celeriac._core.engine.events`.
 
 A *job* is a message that the node has claimed and not yet settled. In all effects, `seq` is the number of a job and
 `child` is the number of a child. A *settlement* holds what is committed for one message: the *verdict* (acknowledge,
@@ -10,10 +10,10 @@ release or bury it), the result records, and the *follow-ups*, which are new mes
 of a chain. `celeriac._core.engine.state` defines the engine's other terms.
 
 Several effects concern cluster-wide limits, which the state store enforces. A *bucket* is the record of one such limit
-for one key. A *turn* is the right to one start under a rate limit, and a *place* is the right to one run under a
-concurrency limit. A *permit* consists of the turns and places that one job needs. Places normally belong to the node,
-but a durable task can *keep* them from one run to the next. Its `holder` is the name under which the store records
-them.
+for one key. A *token* is the right to one start under a rate limit, and a *permit* is the right to one run under a
+concurrency limit. A *permit* consists of the tokens and permits that one job needs. Permits normally belong to the
+node, but a durable task can *keep* them from one run to the next. Its `holder` is the name under which the store
+records them.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ class BucketRequest(Struct, frozen=True, gc=False):
     waited_s: float = 0.0
     """For how long the bucket has been refusing this node's requests."""
     costs: tuple[float, ...] = ()
-    """How many turns each job takes, if the limit has a `cost`."""
+    """How many tokens each job takes, if the limit has a `cost`."""
 
 
 class RequestPermits(Struct, frozen=True, gc=False):
@@ -151,32 +151,32 @@ class RequestPermits(Struct, frozen=True, gc=False):
 
 
 class ReleasePermits(Struct, frozen=True, gc=False):
-    """Give places of a bucket's concurrency limit back to the state store."""
+    """Give permits of a bucket's concurrency limit back to the state store."""
 
     bucket: str
     count: int
 
 
 class ReturnTokens(Struct, frozen=True, gc=False):
-    """Give unused turns of rate limits back to the state store, so that the next start need not wait for an interval."""
+    """Give unused tokens of rate limits back to the state store, so that the next start need not wait for an interval."""
 
-    turns: tuple[RateToken, ...]
+    tokens: tuple[RateToken, ...]
 
 
 class KeepPermits(Struct, frozen=True, gc=False):
-    """Keep places under concurrency limits for a durable task, before any later effect is carried out."""
+    """Keep permits under concurrency limits for a durable task, before any later effect is carried out."""
 
     holder: str
-    places: KeptPermits
+    permits: KeptPermits
     is_new: bool
-    """True if the places pass from the node to the task now, and False if the task had already kept them."""
+    """True if the permits pass from the node to the task now, and False if the task had already kept them."""
 
 
 class FindKeptPermits(Struct, frozen=True, gc=False):
-    """Look for the places that the task of a job has kept, and renew them. `KeptPermitsFound` follows.
+    """Look for the permits that the task of a job has kept, and renew them. `KeptPermitsFound` follows.
 
     `lane` is the lane of the job's message if other calls may wait in front of it there, and otherwise empty. If the
-    places are not renewed again by the POSIX time `due_at`, other nodes assume that the message is back in that lane.
+    permits are not renewed again by the POSIX time `due_at`, other nodes assume that the message is back in that lane.
     """
 
     seq: int
@@ -186,11 +186,11 @@ class FindKeptPermits(Struct, frozen=True, gc=False):
 
 
 class FreeKeptPermits(Struct, frozen=True, gc=False):
-    """Free the places that a durable task has kept, if any, before any later effect is carried out."""
+    """Free the permits that a durable task has kept, if any, before any later effect is carried out."""
 
     holder: str
     only_of: str | None = None
-    """If set, it identifies one message of the task. The places are freed only if they were kept for that message."""
+    """If set, it identifies one message of the task. The permits are freed only if they were kept for that message."""
 
 
 class SpawnChild(Struct, frozen=True, gc=False):

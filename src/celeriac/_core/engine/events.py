@@ -2,17 +2,17 @@
 
 The engine makes the node's decisions, but does no I/O. The node's loop (`celeriac.worker.node.loop`) therefore turns
 everything that it learns from the broker, its children, signals and remote control into the immutable values of this
-module. It passes them to `celeriac._core.engine.handling.handle_events` in batches, in the order in which they occurred. The engine
-answers with the effects in `celeriac._core.engine.effects`.
+module. It passes them to `celeriac._core.engine.handling.handle_events` in batches, in the order in which they
+occurred. The engine answers with the effects in `celeriac._core.engine.effects`.
 
 A *job* is a message that the node has claimed and not yet settled with the broker. In all events, `seq` is the number
 that the engine has given to a job, and `child` is the number that it has given to a child. A *slot* is a child's
 capacity for one running job. `celeriac._core.engine.state` defines the engine's other terms.
 
 Several events concern cluster-wide limits, which the state store enforces. A *bucket* is the record of one such limit
-for one key. A *turn* is the right to one start under a rate limit, and a *place* is the right to one run under a
-concurrency limit. A *permit* consists of the turns and places that one job needs. Places normally belong to the node,
-but a durable task can *keep* them from one run to the next.
+for one key. A *token* is the right to one start under a rate limit, and a *permit* is the right to one run under a
+concurrency limit. A *permit* consists of the tokens and permits that one job needs. Permits normally belong to the
+node, but a durable task can *keep* them from one run to the next.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from celeriac._core.model.message import Delivery, Head, Message, Receipt, Recor
 
 
 class Now(Struct, frozen=True, gc=False):
-    """The time of a step, on the monotonic clock and the wall clock."""
+    """The time of a pass, on the monotonic clock and the wall clock."""
 
     monotonic: float
     wall: float
@@ -252,11 +252,11 @@ class BucketAnswer(Struct, frozen=True, gc=False):
     retry_at: float | None = None
     """When to ask again, or None if it allows further starts now."""
     due_at: float = -inf
-    """When the rate alone allows asking again. It applies instead of `retry_at` if the node releases a place."""
+    """When the rate alone allows asking again. It applies instead of `retry_at` if the node releases a permit."""
     holder_lanes: frozenset[str] = frozenset()
-    """The lanes (parts of a queue) that hold the message of a durable task which has kept a place in this bucket.
+    """The lanes (parts of a queue) that hold the message of a durable task which has kept a permit in this bucket.
 
-    The node must go on claiming from them, because the place is not freed before that message has run.
+    The node must go on claiming from them, because the permit is not freed before that message has run.
     """
 
 
@@ -268,7 +268,7 @@ class PermitsAnswered(Struct, frozen=True, gc=False):
     starts: tuple[float, ...] = ()
     """One start time, in POSIX seconds, for each permit that was granted."""
     rare_tokens: tuple[RateToken, ...] = ()
-    """The turns of the last permit that close their buckets for long. They are given back if no job uses the permit."""
+    """The tokens of the last permit that close their buckets for long. They are given back if no job uses the permit."""
 
 
 class KeptPermitsFound(Struct, frozen=True, gc=False):
@@ -276,7 +276,7 @@ class KeptPermitsFound(Struct, frozen=True, gc=False):
 
     seq: int
     buckets: tuple[str, ...] | None
-    """The ids of the buckets in which the job's task has kept a place, or None if the request has failed."""
+    """The ids of the buckets in which the job's task has kept a permit, or None if the request has failed."""
 
 
 class OverridesChanged(Struct, frozen=True, gc=False):

@@ -10,7 +10,7 @@ and passes a batch of them to `handle_events`. `handle_events` updates the engin
 (`celeriac._core.engine.effects`), which are instructions that the node carries out in order.
 `celeriac._core.engine.state` defines the terms that all modules of the engine use, such as job, slot and backlog.
 
-One step does the following:
+One pass does the following:
 
 1. It passes each event to its handler in `_HANDLERS`.
 2. It handles the timers that are due, such as time limits, and applies rate limits and concurrency limits.
@@ -18,7 +18,7 @@ One step does the following:
 4. It decides how many messages to request from the broker (`celeriac._core.engine.demand`).
 5. If the node is stopping, it advances the shutdown (`celeriac._core.engine.drain`).
 
-Between steps, the node waits for events, but no longer than until `EngineState.wake_at`. When that time has come, the
+Between passes, the node waits for events, but no longer than until `EngineState.wake_at`. When that time has come, the
 node passes a `Tick`. Children send no message when they start a job. They only note it in shared memory, the *slot
 table*, so the node reads that table before each `Tick` and reports the new starts as `JobStarted`.
 """
@@ -32,7 +32,6 @@ from typing import Any
 from celeriac._core.engine.arrivals import on_delivered, on_kept_permits_found
 from celeriac._core.engine.children import on_child_up, spawn, spawn_due
 from celeriac._core.engine.crashes import on_died
-from celeriac._core.engine.deferral import release_overdue
 from celeriac._core.engine.demand import request_messages
 from celeriac._core.engine.dispatch import dispatch_backlog, on_confirmed
 from celeriac._core.engine.drain import drain, on_stop
@@ -83,6 +82,7 @@ from celeriac._core.engine.running import (
     on_succeeded,
     on_terminated_to_keep,
 )
+from celeriac._core.engine.search import requeue_overdue
 from celeriac._core.engine.settle import BACK
 from celeriac._core.engine.state import EPSILON_S, EngineOutput, EngineState, PoolState
 from celeriac._core.engine.waits import on_resumes, on_waits
@@ -182,7 +182,7 @@ def wake_at(state: EngineState, now: Now) -> float | None:
 
 
 def _handle_due(state: EngineState, now: Now, out: EngineOutput) -> None:
-    """Handle the timers and limits that are due after the events of a step."""
+    """Handle the timers and limits that are due after the events of a pass."""
     # Avoid calls that have nothing to do, because this runs several times per task on an idle worker.
     now_s = now.monotonic
     alarms = state.alarms
@@ -208,7 +208,7 @@ def _dispatch_pool(state: EngineState, pool: PoolState, now: Now, out: EngineOut
     if pool.isolated:
         dispatch_isolated(state, pool, now, out)
     if pool.backlog or pool.isolated:
-        release_overdue(state, pool, out, now)
+        requeue_overdue(state, pool, out, now)
     # The limited jobs in `limited_behind` wait for older jobs of the backlog. That has become shorter, so they may be
     # first now, or may have been handed back with it. The limits are therefore applied again at once.
     if pool.limited_behind and len(pool.backlog) < backlog_length:
@@ -222,7 +222,7 @@ def _refuse(events: Sequence[Event], out: EngineOutput) -> None:
 
 
 def _next_wake(state: EngineState) -> float | None:
-    """Check the invariants that hold between steps, update `state.check_at`, and return the time of the next timer."""
+    """Check the invariants that hold between passes, update `state.check_at`, and return the time of the next timer."""
     assert 0 <= state.asked <= state.policy.batch_max, "the outstanding message request exceeds batch_max"
     assert state.phase != "exited" or state.idle(), "the node exited while it holds jobs"
 
@@ -239,7 +239,7 @@ def _next_wake(state: EngineState) -> float | None:
     due_at = min(check_at, state.alarms[0].at) if state.alarms else check_at
     for queue in state.backlogs:
         for job in queue:
-            due_at = min(due_at, job.release_at)
+            due_at = min(due_at, job.requeue_at)
     for pending_spawn in state.spawns:
         due_at = min(due_at, pending_spawn.at)
 

@@ -1,25 +1,25 @@
-"""When a durable task keeps its places under concurrency limits, and when it gives them up.
+"""When a durable task keeps its permits under concurrency limits, and when it gives them up.
 
-A *place* is the share of a concurrency limit that one run takes, and a *bucket* is the record in the state store that
-counts the places of one limit and key. A place normally belongs to the node, and is released when the run ends. Users
+A *permit* is the share of a concurrency limit that one run takes, and a *bucket* is the record in the state store that
+counts the permits of one limit and key. A permit normally belongs to the node, and is released when the run ends. Users
 rely on such a limit as a lock, however, and a durable task can consist of several runs.
 
-A durable task therefore gives up its places only where it waits or ends. Its run may *pause*, which means that it ends
+A durable task therefore gives up its permits only where it waits or ends. Its run may *pause*, which means that it ends
 by itself, to go on at once in a new message, the *continuation*. A run may also be interrupted, and then be repeated.
-In both cases the places pass from the node to the task (`celeriac._core.limits.kept_permits`). That is written before
+In both cases the permits pass from the node to the task (`celeriac._core.limits.kept_permits`). That is written before
 the message returns to the broker.
 
-When such a message arrives, its job waits in `EngineState.resuming` while the node looks for the places. If they are
-there, the job is a *holder*: it runs like a job without limits, and the node renews the places. Otherwise it waits for
+When such a message arrives, its job waits in `EngineState.resuming` while the node looks for the permits. If they are
+there, the job is a *holder*: it runs like a job without limits, and the node renews the permits. Otherwise it waits for
 its limits like any other.
 
-Other calls wait for those places, often in a lane (a part of the queue) that nodes *skip*, which means that they do not
-claim from it. The task's message must not be stuck behind those calls, because only its run frees the places:
+Other calls wait for those permits, often in a lane (a part of the queue) that nodes *skip*, which means that they do
+not claim from it. The task's message must not be stuck behind those calls, because only its run frees the permits:
 
 - On a broker without lanes the waiting calls are *deferred* (returned with a delay), so every message reaches a node.
 - With lanes, the continuation of a pause goes to a lane that no node skips.
 - An interrupted message has to stay in its lane, because a move would erase its count of crashes. When the state store
-  refuses a node a place, it names that lane. The node then goes on claiming from it, and defers the other calls in it.
+  refuses a node a permit, it names that lane. The node then goes on claiming from it, and defers the other calls in it.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from celeriac._core.model.message import Message, Requeue, history_of
 from celeriac._core.model.states import SKIPPED
 
 UNANSWERED = Requeue(2.0)
-"""The verdict for a job if the state store does not say whether it has places."""
+"""The verdict for a job if the state store does not say whether it has permits."""
 _ANSWER_WAIT_S = 10.0
 _SLOT_KEPT_S = 1.0
 """For this part of the wait, the node claims no other message for the job's slot."""
@@ -53,7 +53,7 @@ After twice this time without a renewal, other nodes assume that the message is 
 
 
 def may_have_kept_permits(job: InFlightJob) -> bool:
-    """Return whether a job follows a pause or an interruption, at which its task may have kept places."""
+    """Return whether a job follows a pause or an interruption, at which its task may have kept permits."""
     delivery = job.arrival.delivery
     if PAUSE_BYTES in delivery.message.properties:
         return True
@@ -66,16 +66,16 @@ def _can_keep_permits(job: InFlightJob) -> bool:
 
 
 def look_for_kept_permits(state: EngineState, job: InFlightJob, now: Now, out: EngineOutput) -> None:
-    """Hold a job until the state store has said whether its task has kept places."""
+    """Hold a job until the state store has said whether its task has kept permits."""
     job.held_at = now.monotonic
-    job.release_at = now.monotonic + _ANSWER_WAIT_S
+    job.requeue_at = now.monotonic + _ANSWER_WAIT_S
     state.resuming.append(job)
     state.limits.is_active = True
     out.effects.append(_find(job.seq, job.arrival.delivery.message, now))
 
 
 def note_holder(state: EngineState, job: InFlightJob, buckets: tuple[str, ...], now: Now) -> None:
-    """Record that a job runs in the places that its task has kept."""
+    """Record that a job runs in the permits that its task has kept."""
     message = job.arrival.delivery.message
     state.limits.holders[job.seq] = PermitHolder(message, buckets, renew_at=now.monotonic + _renew_s(message))
     # The holder's message has arrived, so this node no longer has to claim from a skipped lane to find it.
@@ -84,7 +84,7 @@ def note_holder(state: EngineState, job: InFlightJob, buckets: tuple[str, ...], 
 
 
 def follow_holders(state: EngineState, gone_seqs: set[int], now: Now, out: EngineOutput) -> None:
-    """Forget the holders whose jobs have left the node, and renew the places of the others."""
+    """Forget the holders whose jobs have left the node, and renew the permits of the others."""
     limits = state.limits
     for seq in gone_seqs:
         del limits.holders[seq]
@@ -101,7 +101,7 @@ def follow_resuming(state: EngineState, now: Now, out: EngineOutput) -> None:
     now_s = now.monotonic + EPSILON_S
     for job in list(state.resuming):
         slot_kept_until = job.held_at + _SLOT_KEPT_S
-        if state.stopping or job.release_at <= now_s:
+        if state.stopping or job.requeue_at <= now_s:
             state.resuming.remove(job)
             verdict = Requeue() if state.stopping else UNANSWERED
             out.items.append(SettleItem(job.receipt, verdict))
@@ -111,11 +111,11 @@ def follow_resuming(state: EngineState, now: Now, out: EngineOutput) -> None:
 
 
 def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: EngineOutput) -> tuple[Message, ...]:
-    """Keep or free the places of a job that a child has finished, and return its follow-ups.
+    """Keep or free the permits of a job that a child has finished, and return its follow-ups.
 
-    - If the run has paused, the task keeps its places for the continuation, which is among the follow-ups.
+    - If the run has paused, the task keeps its permits for the continuation, which is among the follow-ups.
     - If the message returns to its queue without the task having asked for that, nothing changes.
-    - Otherwise the task waits or has ended, and the places that it had kept are freed. Those that the job had from
+    - Otherwise the task waits or has ended, and the permits that it had kept are freed. Those that the job had from
       the node's permit are released by `celeriac._core.engine.limits`.
     """
     buckets = _buckets_of(state, job)
@@ -131,7 +131,7 @@ def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: 
     # A task that has asked for the requeue is retrying, which is a wait.
     is_postponed = isinstance(event.verdict, Requeue) and event.verdict.cause is not Cause.REQUEUED
     if job.seq in state.limits.holders and not is_postponed:
-        # If this message was skipped without a follow-up, another message carries the task on and needs the places.
+        # If this message was skipped without a follow-up, another message carries the task on and needs the permits.
         # They are then freed only if they were kept for this very message. Its *stamp* tells it from the task's others.
         is_spent = event.state == SKIPPED and not event.follow_ups
         own_stamp = stamp_of(job.arrival.delivery.message) if is_spent else None
@@ -140,7 +140,7 @@ def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: 
 
 
 def keep_if_repeated(state: EngineState, interrupted: Sequence[InFlightJob], now: Now, out: EngineOutput) -> None:
-    """Keep the places of those interrupted durable jobs that this step returns to their queues.
+    """Keep the permits of those interrupted durable jobs that this pass returns to their queues.
 
     Call it after the verdicts of the jobs have been added to `out.items`.
     """
@@ -154,17 +154,17 @@ def keep_if_repeated(state: EngineState, interrupted: Sequence[InFlightJob], now
 
         job = jobs[item.receipt]
         message = job.arrival.delivery.message
-        places = KeptPermits(
+        permits = KeptPermits(
             _buckets_of(state, job),
             lane=_lane_with_waiters(message),
             due_at=now.wall + item.verdict.after_s,
             interrupted=stamp_of(message),
         )
-        out.effects.append(KeepPermits(holder_of(message), places, is_new=job.seq in state.limits.permits))
+        out.effects.append(KeepPermits(holder_of(message), permits, is_new=job.seq in state.limits.permits))
 
 
 def free_at_end(state: EngineState, job: InFlightJob, unsent: Sequence[Message], out: EngineOutput) -> None:
-    """Free the places of a task that the node ends. `unsent` are its follow-ups that the broker has refused."""
+    """Free the permits of a task that the node ends. `unsent` are its follow-ups that the broker has refused."""
     has_permits_to_free = may_have_kept_permits(job) or (unsent and _can_keep_permits(job))
     if has_permits_to_free:
         _free(state, job, out, only_of=None)
@@ -178,7 +178,7 @@ def _free(state: EngineState, job: InFlightJob, out: EngineOutput, only_of: str 
 
 
 def _buckets_of(state: EngineState, job: InFlightJob) -> tuple[str, ...]:
-    """Return the ids of the buckets in which a durable job has a place, its own or the node's."""
+    """Return the ids of the buckets in which a durable job has a permit, its own or the node's."""
     if holder := state.limits.holders.get(job.seq):
         return holder.buckets
     if not _can_keep_permits(job):

@@ -6,8 +6,8 @@ such limit for one key.
 
 These terms are used (`celeriac._core.engine.limits` and `celeriac._core.engine.admission` have the rules):
 
-- A *turn* is the right to one start under a rate limit, and a *place* is the right to one run under a concurrency
-  limit. A *permit* consists of the turns and places that one job needs from all its buckets.
+- A *token* is the right to one start under a rate limit, and a *permit* is the right to one run under a concurrency
+  limit. A *permit* consists of the tokens and permits that one job needs from all its buckets.
 - A *reserve* consists of further permits, beyond those for the idle slots, so that limited jobs can be prefetched.
 - The node *holds* the jobs that it expects to start soon. A *ticket* is a job's number in the line of its limiter.
 - The other messages wait in *lanes*, which are parts of a queue. The node *skips* a limiter's lanes, which means that
@@ -45,7 +45,7 @@ _MEAN_COST_MIN = 1e-9
 
 
 class Deferral(NamedTuple):
-    """A message that this node has returned to the broker until its turn."""
+    """A message that this node has returned to the broker until it can start."""
 
     ticket: int
     due_at: float
@@ -65,16 +65,16 @@ class ReturnTimes:
         del self._times[: bisect_right(self._times, now_s)]
         insort(self._times, now_s + delay_s)
 
-    def count_in_time(self, first_turn_s: float, pace_s: float, now_s: float) -> int:
-        """Return how many turns in a row find a message that has returned. The first is in `first_turn_s`.
+    def count_in_time(self, first_token_s: float, pace_s: float, now_s: float) -> int:
+        """Return how many tokens in a row find a message that has returned. The first is in `first_token_s`.
 
-        With turns in 10, 20 and 30 seconds, and returns in 4, 15 and 200 seconds, the result is 2.
+        With tokens in 10, 20 and 30 seconds, and returns in 4, 15 and 200 seconds, the result is 2.
         """
         returned_count = bisect_right(self._times, now_s)
         count = 0
         while True:  # each round but the last counts a further message
-            turn_at = now_s + first_turn_s + count * pace_s
-            back_count = bisect_right(self._times, turn_at) - returned_count
+            token_at = now_s + first_token_s + count * pace_s
+            back_count = bisect_right(self._times, token_at) - returned_count
             if back_count <= count:
                 return count
             count = back_count
@@ -88,9 +88,9 @@ class Reopening(NamedTuple):
 
 
 class PermitHolder(Struct):
-    """A job that needs no permit, because its durable task has kept its places from an earlier run.
+    """A job that needs no permit, because its durable task has kept its permits from an earlier run.
 
-    The node renews the places at `renew_at` (`celeriac._core.engine.kept_permits`).
+    The node renews the permits at `renew_at` (`celeriac._core.engine.kept_permits`).
     """
 
     message: Message
@@ -132,14 +132,14 @@ class Bucket:
         self.ask_at = -inf
         """The earliest time for the next request."""
         self.due_at = -inf
-        """The earliest time that the rate alone allows. `ask_at` moves up to it when this node releases a place."""
+        """The earliest time that the rate alone allows. `ask_at` moves up to it when this node releases a permit."""
         self.refused_since = inf
         """When its current series of refusals began, or infinity if its last answer was no refusal."""
 
         self.asked = 0
         """The number of outstanding requests."""
         self.has_released = False
-        """Whether this node has released a place since its last request."""
+        """Whether this node has released a permit since its last request."""
 
         self.mean_cost: float | None = None
         """The moving average of the costs of the jobs that have arrived, if the limit has a cost."""
@@ -156,7 +156,7 @@ class Bucket:
         return self.limit.interval_s * max(_MEAN_COST_MIN, usual_cost)
 
     def note_release(self) -> None:
-        """Ask again as soon as the rate allows it, because this node has freed a place."""
+        """Ask again as soon as the rate allows it, because this node has freed a permit."""
         self.ask_at = min(self.ask_at, self.due_at)
         self.has_released = True
 
@@ -170,7 +170,8 @@ class Bucket:
     def pace_s(self, now_s: float) -> float:
         """Return the least time to expect between two starts on this node.
 
-        That is the interval of the rate or, while the bucket refuses this node, the wait so far for each of its places.
+        That is the interval of the rate or, while the bucket refuses this node, the wait so far for each of its
+        permits.
         """
         return max(self.interval_s, (now_s - self.refused_since) / max(1, self.limit.concurrency_max))
 
@@ -226,7 +227,7 @@ class Limiter:
         self.deferred: dict[str, Deferral] = {}
         """The messages that this node has returned to the broker, by task id."""
         self.returns = ReturnTimes()
-        """When those return that can use a turn. A further message may stay away while they use all turns."""
+        """When those return that can use a token. A further message may stay away while they use all tokens."""
         self.observed_s = 0.0
         """The moving average of how long the first job in line has waited for a permit and a slot."""
 
@@ -362,16 +363,16 @@ class LimitState:
         tasks do not take the idle slot before each answer of a slow store.
         """
         self.rare_tokens: dict[int, tuple[RateToken, ...]] = {}
-        """The granted turns that are too valuable to lose, by the sequence number of the job that has the permit.
+        """The granted tokens that are too valuable to lose, by the sequence number of the job that has the permit.
 
-        A turn is *rare* if ``cost * interval_s >= RARE_S``, which is 2 seconds. Under a rate of one start a minute, an
-        unused turn would waste a minute. The entry is removed when the job starts. If the job loses its permit or
-        leaves the line instead, `celeriac._core.engine.limits` gives the turns back to their buckets.
+        A token is *rare* if ``cost * interval_s >= RARE_S``, which is 2 seconds. Under a rate of one start a minute, an
+        unused token would waste a minute. The entry is removed when the job starts. If the job loses its permit or
+        leaves the line instead, `celeriac._core.engine.limits` gives the tokens back to their buckets.
         """
         self.permits: dict[int, tuple[Bucket, ...]] = {}
-        """The buckets in which a job holds a place, by its sequence number."""
+        """The buckets in which a job holds a permit, by its sequence number."""
         self.holders: dict[int, PermitHolder] = {}
-        """The jobs that have places of their own instead, by their sequence number."""
+        """The jobs that have permits of their own instead, by their sequence number."""
 
         self.paused = frozenset[str]()
         """The names of the paused tasks."""
@@ -387,7 +388,7 @@ class LimitState:
         still counts while its limit is closed. Otherwise each of ten nodes would see only a tenth of the messages.
         """
         self.is_active = False
-        """Whether the last step left limited jobs, permits or skipped lanes."""
+        """Whether the last pass left limited jobs, permits or skipped lanes."""
         self.wake_at = inf
         """When the next limited job is due."""
         self.sweep_at = -inf
@@ -398,9 +399,9 @@ class LimitState:
         self.skipped: set[str] = set()
         """The names of the lanes that are left out of this node's claims."""
         self.holder_lanes: dict[str, frozenset[str]] = {}
-        """By bucket, the lanes that hold the message of a durable task which has kept a place in that bucket.
+        """By bucket, the lanes that hold the message of a durable task which has kept a permit in that bucket.
 
-        The node claims from them even if they are in `skipped`, because only that message's run frees the place.
+        The node claims from them even if they are in `skipped`, because only that message's run frees the permit.
         """
         self.changed_lanes: set[str] = set()
         """The lanes that have entered or left `skipped` or `holder_lanes` since the last `SkipLanes` effect.

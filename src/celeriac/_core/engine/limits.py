@@ -1,12 +1,12 @@
 """Rate limits and concurrency limits.
 
 A limited job waits in `EngineState.limited` and takes no part of the prefetch, so other tasks pass it. It is dispatched
-only to an idle slot, which makes the limit hold at the start of the task. `celeriac._core.engine.admission` decides which
-jobs the node holds, and which stay in the broker.
+only to an idle slot, which makes the limit hold at the start of the task. `celeriac._core.engine.admission` decides
+which jobs the node holds, and which stay in the broker.
 
 Two kinds of limited job may be prefetched after all. One is the *first call* of a key under a rate limit of this
 worker, which has no earlier start to wait for. The key's next job then waits until that start is known. The other is a
-job that is only under concurrency limits, once it has its places (`celeriac._core.engine.reserve`).
+job that is only under concurrency limits, once it has its permits (`celeriac._core.engine.reserve`).
 
 A job under cluster-wide limits also needs a permit from the state store (`RequestPermits`), which covers all of them.
 
@@ -14,13 +14,13 @@ These terms are used:
 
 - A *limiter* is the waiting line of one task's jobs with equal keys. A *ticket* is a job's number in that line.
 - A *bucket* is the record in the state store that enforces one cluster-wide limit for one key.
-- A *turn* is the right to one start under a rate limit. A *rare turn* closes its bucket for at least `RARE_S`, and so
+- A *token* is the right to one start under a rate limit. A *rare token* closes its bucket for at least `RARE_S`, and so
   is given back if no job uses it.
-- A *place* is the right to one run under a concurrency limit. It is held until the job leaves the node. A *slot*, in
+- A *permit* is the right to one run under a concurrency limit. It is held until the job leaves the node. A *slot*, in
   contrast, is the room for one running job in a child of this node.
-- A *permit* lets one job start. It consists of the turns and places that the job needs from all its buckets.
-- A *reserve* consists of further places, beyond those for the idle slots, which are requested for jobs to prefetch.
-- A *holder* is a job that needs no permit, because its durable task has kept its places from an earlier run.
+- A *permit* lets one job start. It consists of the tokens and permits that the job needs from all its buckets.
+- A *reserve* consists of further permits, beyond those for the idle slots, which are requested for jobs to prefetch.
+- A *holder* is a job that needs no permit, because its durable task has kept its permits from an earlier run.
 - A bucket is *scarce* if it has recently allowed no further start. Its *crowd* is the number of limiters that hold jobs
   which wait for it.
 - A *lane* is a part of a queue. On a broker that has lanes, the messages that the node does not hold wait in them.
@@ -79,7 +79,7 @@ _LATE_ANSWER_FACTOR = 2
 tasks would take the slot before each answer of a slow store.
 """
 _SCARCE_S = 2.0
-"""A bucket that was used up this recently will be again, although several places may have come free at once."""
+"""A bucket that was used up this recently will be again, although several permits may have come free at once."""
 _OBSERVED_WEIGHT = 0.2
 
 
@@ -88,7 +88,7 @@ def apply_limits(state: EngineState, now: Now, out: EngineOutput) -> None:
 
     A permit expires if its job finds no slot, so idle slots are kept free while a request is outstanding. For each
     pool, `kept_slots` counts those slots, and `kept_prefetch` counts the further permits that were requested as a
-    reserve. The results for the rest of the step are in the pool's attributes that are reset below.
+    reserve. The results for the rest of the pass are in the pool's attributes that are reset below.
     """
     state.limits.wake_at = inf
     for pool in state.pools.values():
@@ -140,7 +140,7 @@ def apply_limits(state: EngineState, now: Now, out: EngineOutput) -> None:
 
 
 def _finish_pass(state: EngineState, now: Now, out: EngineOutput) -> None:
-    """Look after kept places and lanes, and note whether the next step has to apply limits."""
+    """Look after kept permits and lanes, and note whether the next pass has to apply limits."""
     limits = state.limits
     if state.resuming:
         follow_resuming(state, now, out)
@@ -152,11 +152,11 @@ def _finish_pass(state: EngineState, now: Now, out: EngineOutput) -> None:
     has_jobs = state.limited or state.first_calls or state.resuming
     limits.is_active = bool(has_jobs or limits.permits or limits.holders or limits.skipped)
     if not limits.is_active:
-        limits.wake_at = inf  # a lane has reopened early, and no step would come here to remove its timer
+        limits.wake_at = inf  # a lane has reopened early, and no pass would come here to remove its timer
 
 
 def _follow_first_calls(state: EngineState, now_s: float) -> None:
-    """Count each prefetched call as starting now, until it has started, finished, or left without using its turn.
+    """Count each prefetched call as starting now, until it has started, finished, or left without using its token.
 
     The first call of a key may be prefetched like an ordinary job, so the node does not know when it will start.
     Moving the limiter's `started_at` along with the clock keeps the key's next job from starting too soon after it.
@@ -166,13 +166,13 @@ def _follow_first_calls(state: EngineState, now_s: float) -> None:
         limiter.started_at = now_s if job.started_at is None else job.started_at
         if job.seq in gone_seqs or job.started_at is not None:
             del state.first_calls[limiter]
-        # The call has left the node without running, so the key has its turn back.
+        # The call has left the node without running, so the key has its token back.
         if job.seq in gone_seqs and not job.sent_at:
             limiter.started_at = -inf
             state.limits.changed.add(limiter)
             for later_job in state.limited:
                 if later_job.limiter is limiter:
-                    later_job.release_at = now_s  # it would overtake the first call
+                    later_job.requeue_at = now_s  # it would overtake the first call
 
 
 def _advance_line(
@@ -255,10 +255,10 @@ def _hand_back_if_due(
     """
     now_s = now.monotonic
     expires_at = job.head.expires_at
-    # An expired message is recorded as such on its next delivery, and so does not use a turn.
+    # An expired message is recorded as such on its next delivery, and so does not use a token.
     is_expired = expires_at is not None and expires_at <= now.wall and not job.task.is_durable
     is_overdue = limiter in overdue
-    if not is_overdue and job.release_at <= now_s + EPSILON_S:
+    if not is_overdue and job.requeue_at <= now_s + EPSILON_S:
         is_overdue = not _holds_longer(state, job, limiter, now_s)
     must_go_back = state.stopping or is_expired or is_overdue
     if not must_go_back:
@@ -273,19 +273,19 @@ def _hand_back_if_due(
 
 
 def _holds_longer(state: EngineState, job: InFlightJob, limiter: Limiter, now_s: float) -> bool:
-    """Extend the hold of an overdue job if the state store is refusing its permit. Return whether it was extended.
+    """Hold an overdue job for longer if the state store is refusing its permit. Return whether that was done.
 
     On a broker with lanes, handing the job back would be useless, because it would come straight back from its lane.
     """
     is_refused = limiter.is_contended or limiter.is_blocked
     would_come_back = state.limits.has_lanes and is_refused
-    if not would_come_back or _outlasts_hold(job, limiter, now_s):
+    if not would_come_back or _is_permit_too_far(job, limiter, now_s):
         return False
-    job.release_at = now_s + HOLD_MAX_S
+    job.requeue_at = now_s + HOLD_MAX_S
     return True
 
 
-def _outlasts_hold(job: InFlightJob, limiter: Limiter, now_s: float) -> bool:
+def _is_permit_too_far(job: InFlightJob, limiter: Limiter, now_s: float) -> bool:
     """Return whether a job cannot get its permit within the longest time for which a refused job is held."""
     ask_at = max((bucket.ask_at for bucket in limiter.buckets), default=now_s)
     return max(now_s, ask_at) >= job.held_at + _REFUSED_HOLD_MAX_S
@@ -312,7 +312,7 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
     pool = state.pool_of(job.task)
     idle_children = [host for host in pool.hosts if host.takes_jobs and len(host.in_flight) < host.slots]
     if state.needs_isolation(job, pool):
-        job.release_at = now_s + ALONE_WAIT_S
+        job.requeue_at = now_s + ALONE_WAIT_S
         pool.isolated.append(job)
     elif idle_children:
         dispatch_to_idle(state, min(idle_children, key=lambda host: len(host.in_flight)), job, now, out)
@@ -381,8 +381,8 @@ def _permits_max(limiter: Limiter) -> float:
         return 1
     if not limiter.shared_interval_s:
         return limiter.concurrency_max
-    turns = int((_PERMITS_AHEAD_S + limiter.answer_s) / limiter.shared_interval_s)
-    return min(limiter.concurrency_max, max(1, turns))
+    tokens = int((_PERMITS_AHEAD_S + limiter.answer_s) / limiter.shared_interval_s)
+    return min(limiter.concurrency_max, max(1, tokens))
 
 
 def _is_open(state: EngineState, limiter: Limiter, now_s: float) -> bool:
@@ -411,7 +411,7 @@ def _request_permits(
 
     # A permit expires without a slot, so the node usually asks only with an idle slot, and keeps that free for the
     # answer. If the last request was refused (`is_contended`), this one may be too, so it needs and keeps no slot. The
-    # exception is a rate with rare turns, where an expired permit would cost too much.
+    # exception is a rate with rare tokens, where an expired permit would cost too much.
     if not limiter.is_contended or limiter.shared_interval_s >= RARE_S:
         if idle_slots <= 0:
             # The jobs now wait for a slot and not for the store, so `_holds_longer` must not go by the last refusal.
@@ -421,7 +421,7 @@ def _request_permits(
         limiter.keeps_slots_until = now_s + _ANSWER_WAIT_S + _LATE_ANSWER_FACTOR * state.limits.late_answer_s
 
     # Under rates alone, the permits are due one after another, so one slot may serve several and all are requested.
-    # Under a concurrency limit, a job that waited for a slot would hold a place that another node could use. The node
+    # Under a concurrency limit, a job that waited for a slot would hold a permit that another node could use. The node
     # therefore requests one permit for each idle slot, but at least one, and further ones only as a reserve.
     if limiter.concurrency_max == inf:
         limiter.asked = wanted_count
@@ -462,7 +462,7 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: Engine
     limiter.keeps_slots_until = -inf
     limiter.is_contended = not event.starts
 
-    counting_buckets: list[Bucket] = []  # the buckets with a concurrency limit, whose places have to be released
+    counting_buckets: list[Bucket] = []  # the buckets with a concurrency limit, whose permits have to be released
     for answer in event.buckets:
         # The bucket is missing if the task's limits have changed since the request.
         bucket = state.limits.buckets.get(answer.id) or Bucket(answer.limit, NO_KEY)
@@ -471,7 +471,7 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: Engine
         if answer.limit.concurrency_max:
             counting_buckets.append(bucket)
     if not event.starts:
-        _end_futile_holds(state, limiter, now_s)
+        _requeue_futile_jobs(state, limiter, now_s)
         return
 
     limiter.served_at = now_s
@@ -488,14 +488,14 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: Engine
     for job, start_at in permits:
         # The store answers in wall-clock time, and the engine's deadlines are monotonic.
         job.permit_at = max(now_s, now_s + start_at - now.wall)
-        job.release_at = max(job.release_at, job.permit_at + _PERMIT_VALID_S)
+        job.requeue_at = max(job.requeue_at, job.permit_at + _PERMIT_VALID_S)
         if counting_buckets:
             state.limits.permits[job.seq] = tuple(counting_buckets)
 
     if len(event.starts) > len(permits):
         _release_in_buckets(counting_buckets, len(event.starts) - len(permits), out)
 
-    # The rare turns belong to the last permit. They go back at once if no job has got that permit, and otherwise if
+    # The rare tokens belong to the last permit. They go back at once if no job has got that permit, and otherwise if
     # its job does not start with it.
     if event.rare_tokens:
         last = len(event.starts) - 1
@@ -505,14 +505,14 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: Engine
             out.effects.append(ReturnTokens(event.rare_tokens))
 
 
-def _end_futile_holds(state: EngineState, limiter: Limiter, now_s: float) -> None:
+def _requeue_futile_jobs(state: EngineState, limiter: Limiter, now_s: float) -> None:
     """Let the jobs of a refused limiter go back now, if they would have to before they can get a permit.
 
-    A new worker asks once for each key that waits, and there may be thousands. Every step would scan their jobs.
+    A new worker asks once for each key that waits, and there may be thousands. Every pass would scan their jobs.
     """
     for job in state.limited:
-        if job.limiter is limiter and job.permit_at is None and _outlasts_hold(job, limiter, now_s):
-            job.release_at = now_s
+        if job.limiter is limiter and job.permit_at is None and _is_permit_too_far(job, limiter, now_s):
+            job.requeue_at = now_s
             note_hand_back(state, job, limiter)
 
 
@@ -520,8 +520,8 @@ def _note_answer(bucket: Bucket, answer: BucketAnswer, now: Now) -> None:
     """Record the store's answer for one bucket, and set `ask_at`, the earliest time of the next request.
 
     The answer has two wall-clock times. `retry_at` is when to ask again, or None if the bucket allows further starts
-    now. `due_at` considers only the rate, and so is when to ask if a place comes free. If this node has released a
-    place since it sent the request (`has_released`), the answer may not reflect that, so `due_at` applies. The bucket
+    now. `due_at` considers only the rate, and so is when to ask if a permit comes free. If this node has released a
+    permit since it sent the request (`has_released`), the answer may not reflect that, so `due_at` applies. The bucket
     also keeps `due_at` for a later release (`Bucket.note_release`).
     """
     now_s = now.monotonic
@@ -556,7 +556,7 @@ def _not_held(state: EngineState, seqs: set[int]) -> set[int]:
 
 
 def _return_unused_tokens(state: EngineState, out: EngineOutput) -> None:
-    """Give back the turns of the jobs that have lost their permit, or have left the line without starting."""
+    """Give back the tokens of the jobs that have lost their permit, or have left the line without starting."""
     permitted_seqs = {job.seq for job in state.limited if job.permit_at is not None}
     for seq in state.limits.rare_tokens.keys() - permitted_seqs:
         out.effects.append(ReturnTokens(state.limits.rare_tokens.pop(seq)))

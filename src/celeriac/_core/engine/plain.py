@@ -68,7 +68,7 @@ def is_plain_task(task: TaskPolicy) -> bool:
 
 
 def split_claim(
-    state: EngineState, arrivals: Sequence[Arrival], release_at: float
+    state: EngineState, arrivals: Sequence[Arrival], requeue_at: float
 ) -> Iterator[DeliveryBatch | Arrival]:
     """Yield the plain messages of a claim as batches, and each other message by itself, in the order of the claim."""
     names = _names_if_plain(arrivals)
@@ -91,7 +91,7 @@ def split_claim(
         seqs = count(state.next_seq)
         state.next_seq += len(part)
         policies = map(tasks.__getitem__, part_names)
-        jobs = map(InFlightJob, seqs, part, map(_head_of, part), policies, repeat(release_at), repeat(is_plain))
+        jobs = map(InFlightJob, seqs, part, map(_head_of, part), policies, repeat(requeue_at), repeat(is_plain))
         yield DeliveryBatch(list(jobs))
 
 

@@ -171,10 +171,10 @@ def start_dormant_pool(state: EngineState, pool: PoolState, now: Now, out: Engin
 
 
 def _dispatch_isolated_to_main(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) -> None:
-    """Run suspect jobs one at a time in the main process, because their code may not work in a fork.
+    """Run isolated jobs one at a time in the main process, because their code may not work in a fork.
 
-    Other jobs continue beside the suspect, so a crash ends them too. That makes none of them a dead letter, because a
-    job on its last attempt would be a suspect itself.
+    Other jobs continue beside such a job, so a crash ends them too. That makes none of them a dead letter, because a
+    job on its last attempt would be isolated itself.
     """
     for child in pool.hosts:
         active_jobs = (job for job in child.in_flight.values() if not (job.is_failure_path or job.phase == "waiting"))
@@ -184,7 +184,7 @@ def _dispatch_isolated_to_main(state: EngineState, pool: PoolState, now: Now, ou
 
 
 def dispatch_isolated(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) -> None:
-    """Give each suspect job its own child, starting up to `ALONE_MAX` of them."""
+    """Give each isolated job its own child, starting up to `ALONE_MAX` of them."""
     isolated = pool.isolated
     if pool.policy.in_main:
         _dispatch_isolated_to_main(state, pool, now, out)
@@ -197,7 +197,7 @@ def dispatch_isolated(state: EngineState, pool: PoolState, now: Now, out: Engine
 
 
 def _spawn_for_isolated(state: EngineState, pool: PoolState, out: EngineOutput) -> None:
-    # A child whose job waits is not counted, because the awaited task may be a suspect too.
+    # A child whose job waits is not counted, because the awaited task may be isolated too.
     waiting_count = min(state.policy.extra_max, sum(1 for child in pool.alone if child.waits))
     child_count = sum(1 for child in pool.alone if not child.leaving) - waiting_count
     child_count += sum(1 for start in state.spawns if start.pool is pool and start.alone)

@@ -1,7 +1,7 @@
 """Which of a worker's pools the node claims messages for.
 
 To find work for an idle pool, the node has to claim the messages of a full one and return them
-(`celeriac._core.engine.deferral`). Such a search loads the broker, and other workers meanwhile start tasks out of
+(`celeriac._core.engine.search`). Such a search loads the broker, and other workers meanwhile start tasks out of
 order. An app with one coroutine task that nobody calls should not pay for that.
 
 The node therefore claims only for the pools that are *in use*. A pool is in use once a task for it has been delivered
@@ -48,4 +48,4 @@ def look_depth(state: EngineState) -> int:
     """Return how many messages to look ahead now: as many as a search reaches, or none. Any thread may call this."""
     if state.asked or state.stopping or len(state.pools_in_use) == len(state.pools):
         return 0
-    return state.policy.deferrals_per_s_max // 2
+    return state.policy.set_aside_per_s_max // 2

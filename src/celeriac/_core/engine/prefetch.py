@@ -9,20 +9,21 @@ The number of jobs that a child may hold, running and queued together, is its *d
 `celeriac._core.engine.dispatch` fills the children up to it, and `celeriac._core.engine.demand` requests the messages
 for that.
 
-By default, the depth adapts to the speed of the jobs. A new child gets one job for each slot. After every step in which
-a child has finished jobs, `handle_events` calls `update_prefetch`. It updates the child's average time per job, and sets the
-depth to the number of jobs that the child finishes in `EnginePolicy.reserve_s`, which is about a tenth of a second. For
-example, a child with one slot holds 100 jobs that take 1 ms each, but only one job that takes a second. The depth at
-most doubles in one update. It never exceeds `EnginePolicy.depth_max`, unless the child has more slots than that.
+By default, the depth adapts to the speed of the jobs. A new child gets one job for each slot. After every pass in which
+a child has finished jobs, `handle_events` calls `update_prefetch`. It updates the child's average time per job, and
+sets the depth to the number of jobs that the child finishes in `EnginePolicy.reserve_s`, which is about a tenth of a
+second. For example, a child with one slot holds 100 jobs that take 1 ms each, but only one job that takes a second. The
+depth at most doubles in one update. It never exceeds `EnginePolicy.depth_max`, unless the child has more slots than
+that.
 
 A tenth of a second of work may not be enough if the broker is far away. A *refill* is the time that it takes to commit
 an outcome and receive the next message. If a refill is slow, the depth also covers the jobs that the child starts
 during two refills. These extra jobs are the child's *lead*. A child gets no lead if its jobs are much longer than a
 refill, or if its usual depth is large enough anyway.
 
-The average can be wrong, as when a slow task follows many fast ones. `handle_events` therefore calls `check_overruns` on a
-timer. A child *overruns* if it has finished no job for `EnginePolicy.overrun_s`. The engine then *recalls* the queued
-jobs, which means that it asks the child to return them. It does the same if a job has been queued for twice
+The average can be wrong, as when a slow task follows many fast ones. `handle_events` therefore calls `check_overruns`
+on a timer. A child *overruns* if it has finished no job for `EnginePolicy.overrun_s`. The engine then *recalls* the
+queued jobs, which means that it asks the child to return them. It does the same if a job has been queued for twice
 `reserve_s`. Both times are longer for a child with a lead. A returned job goes to another child or, if none has room in
 time, back to the broker.
 
@@ -96,7 +97,7 @@ def least_time_s(job: InFlightJob, event: RunReport, follow_ups: Sequence[Messag
 
 
 def update_prefetch(state: EngineState, now: Now) -> None:
-    """Update the average job time and the prefetch depth of the children that finished jobs in this step."""
+    """Update the average job time and the prefetch depth of the children that finished jobs in this pass."""
     now_s = now.monotonic
     policy = state.policy
     for child in state.progressed:
@@ -186,8 +187,8 @@ def recall_queued(state: EngineState, child: ChildState, now_s: float, out: Engi
     if not jobs or child.killed:
         return
     if not state.pinned:
-        release_at = max(now_s, child.progress_at + state.policy.hand_back_s)
+        requeue_at = max(now_s, child.progress_at + state.policy.hand_back_s)
         for job in jobs:
             if not job.is_failure_path and not job.acked:
-                job.release_at = release_at
+                job.requeue_at = requeue_at
     recall(child, jobs, out)

@@ -1,7 +1,8 @@
-"""The *reserve*: places under a concurrency limit that a node takes for prefetched jobs, so that one request serves many.
+"""The *reserve*: permits under a concurrency limit that a node takes for prefetched jobs, so that one request serves many.
 
-The node asks for a reserve together with the places for its idle slots, and `_core/limits/buckets.py` decides how much of it the
-cluster can spare. If the jobs turn out to be long, they are recalled like any prefetched job, and give their places back.
+The node asks for a reserve together with the permits for its idle slots, and `_core/limits/buckets.py` decides how much
+of it the cluster can spare. If the jobs turn out to be long, they are recalled like any prefetched job, and give their
+permits back.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from celeriac._core.engine.state import EPSILON_S, ChildState, EngineState, InFl
 from celeriac._core.limits.buckets import RESERVE_SHARE
 
 _EXPECTED_MAX = 128
-"""Every step scans the jobs that wait for a reserve, and a larger one saves few requests."""
+"""Every pass scans the jobs that wait for a reserve, and a larger one saves few requests."""
 
 
 def reserve_max(state: EngineState, pool: PoolState) -> int:

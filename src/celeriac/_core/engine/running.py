@@ -1,7 +1,7 @@
 """The engine's handlers for what happens to a job after it has been sent to a child.
 
-A *job* is a message that the node has claimed and not yet settled. `handle_events` calls the functions of this module for the
-following events. The death of a child is handled in `celeriac._core.engine.crashes`.
+A *job* is a message that the node has claimed and not yet settled. `handle_events` calls the functions of this module
+for the following events. The death of a child is handled in `celeriac._core.engine.crashes`.
 
 - A job starts (`on_started`). Children only note a start in shared memory, which the node reads from time to time, so
   most short jobs are never *seen to start*. For one that is, the engine sets *alarms*, which are the timers for its
@@ -9,7 +9,7 @@ following events. The death of a child is handled in `celeriac._core.engine.cras
   interrupt.
 - A job finishes (`on_finished`, or `on_succeeded` for many plain jobs). The engine normally *settles* it as the child
   has reported: the result, the follow-up messages and the acknowledgement are committed together. A unique or
-  debounced call that the child has only compared with equal ones, and that is to run, is queued again for its turn.
+  debounced call that the child has only compared with equal ones, and that is to run, is queued again to run.
 - A child returns jobs that it has not started (`on_returned`), usually because the engine has *recalled* them. They
   wait for a child again, or return to the broker.
 - A task is revoked or terminated, or its time limits are changed (`on_cancelled`, `on_terminated_to_keep`,
@@ -217,8 +217,8 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
         schedule_failure_path(state, out, now, job, ACK, final, again=True)
     elif event.state == SKIPPED and isinstance(event.verdict, Bury):
         on_unfit(state, job, event.verdict.reason, event.records, now, out)
-    elif event.state == SKIPPED and _may_stay_for_turn(state, job, event):
-        _queue_for_turn(state, job, event.follow_ups[0].properties, now, out)
+    elif event.state == SKIPPED and _may_stay_to_run(state, job, event):
+        _queue_to_run(state, job, event.follow_ups[0].properties, now, out)
     else:
         _settle_as_reported(state, job, event, now, out)
 
@@ -255,7 +255,7 @@ def _with_revoked_due(follow_ups: Sequence[Message], revocation: TasksCancelled,
     return tuple(messages)
 
 
-def _may_stay_for_turn(state: EngineState, job: InFlightJob, event: JobFinished) -> bool:
+def _may_stay_to_run(state: EngineState, job: InFlightJob, event: JobFinished) -> bool:
     """Return whether a call that was compared with equal ones is to run, and can do so without another delivery.
 
     A unique or debounced call may first go to a child only for that comparison, which the property `WAITING_BYTES`
@@ -277,7 +277,7 @@ def _may_stay_for_turn(state: EngineState, job: InFlightJob, event: JobFinished)
     return copy.id == job.head.id and WAITING_BYTES not in copy.properties
 
 
-def _queue_for_turn(state: EngineState, compared: InFlightJob, properties: bytes, now: Now, out: EngineOutput) -> None:
+def _queue_to_run(state: EngineState, compared: InFlightJob, properties: bytes, now: Now, out: EngineOutput) -> None:
     """Queue a compared call in this node again, now to run, with the `properties` of the copy that the child has made.
 
     The copy itself is not published, because it would have to wait behind the whole backlog of its queue.
@@ -446,10 +446,10 @@ def on_cancelled(state: EngineState, event: TasksCancelled, now: Now, out: Engin
 
 
 def _note_if_revoked(job: InFlightJob, ids: set[str]) -> bool:
-    """Return whether the job's id, or that of one of its owners, is among the revoked `ids`.
+    """Return whether the job's id, or that of one of its ancestors, is among the revoked `ids`.
 
-    The *owners* of a job are the calls for which it runs, such as its workflow or a durable task that has called it.
-    Revoked owners are also added to `revoked_ancestors` in the job's delivery.
+    The *ancestors* of a job are the calls for which it runs, such as its workflow or a durable task that has called it.
+    Revoked ancestors are also added to `revoked_ancestors` in the job's delivery.
     """
     delivery = job.arrival.delivery
     ancestors = ids.intersection(scope_of(delivery.message).ancestors)

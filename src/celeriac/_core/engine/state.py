@@ -1,8 +1,8 @@
 """The engine's state, which describes the node's pools, children, claimed messages and timers.
 
-The node creates one `EngineState` at its start and passes it to every call of `celeriac._core.engine.handling.handle_events`. The
-state is mutable data without I/O. While the node runs, only the engine changes it, although other parts of the node
-read it.
+The node creates one `EngineState` at its start and passes it to every call of
+`celeriac._core.engine.handling.handle_events`. The state is mutable data without I/O. While the node runs, only the
+engine changes it, although other parts of the node read it.
 
 The modules of the engine use these terms:
 
@@ -26,21 +26,22 @@ The modules of the engine use these terms:
 - An *at-most-once* job (``acks_late=False``) is acknowledged before it starts, and waits until the broker has confirmed
   that.
 - A *limited* job belongs to a task with a rate limit or a concurrency limit (`celeriac._core.engine.limits`).
-- A *suspect* job may have crashed a process that ran several jobs, and must now run alone (`EngineState.needs_isolation`).
+- A *suspect* job may have crashed a process that ran several jobs, and must now run alone
+  (`EngineState.needs_isolation`).
 
 These terms concern lanes and limits:
 
 - A *lane* is the part of a queue that holds the calls with one key, such as those of one tenant.
-- A *place* is the share of a concurrency limit that one run takes. A *permit* is the state store's permission to start
-  one job under cluster-wide limits, and includes the job's places.
-- A *reserve* consists of further places that the node requests, so that it can prefetch limited jobs too.
-- A durable task has *kept places* if its places stay with it from one run to the next, as after an interruption. A job
-  is *resuming* while the node asks the state store whether the job's task has such places.
+- A *permit* is the share of a concurrency limit that one run takes. A *permit* is the state store's permission to start
+  one job under cluster-wide limits, and includes the job's permits.
+- A *reserve* consists of further permits that the node requests, so that it can prefetch limited jobs too.
+- A durable task has *kept permits* if its permits stay with it from one run to the next, as after an interruption. A
+  job is *resuming* while the node asks the state store whether the job's task has such permits.
 
 A worker with several pools takes the messages for all of them from the same queues, so the messages for a full pool may
 be in front of those for an idle one. If the broker allows it, the node then *searches*: it claims further messages, and
 *sets aside* those for the full pool, which means that it holds them briefly and hands them back. Setting a message
-aside is also called a *deferral*, and a budget limits how often it happens (`celeriac._core.engine.deferral`). On other
+aside is also called a *deferral*, and a budget limits how often it happens (`celeriac._core.engine.search`). On other
 brokers, the node *blocks* the queue: it stops claiming from it for a while (`celeriac._core.engine.blocked_queues`).
 
 Each job is always in exactly one location: in a child, in the backlog or among the suspects of its pool, or in the line
@@ -83,7 +84,7 @@ FAILURE_PATH_TRIES_MAX = 3
 ALONE_MAX = 4
 """The maximum number of children per pool for isolated runs. One would be slow, but each costs a process."""
 ALONE_WAIT_S = 1.0
-"""How long a suspect job may wait for its own child: enough for a child to start and run a few jobs."""
+"""How long an isolated job may wait for its own child: enough for a child to start and run a few jobs."""
 START_WAIT_S = 1.0
 """How long messages may wait for the first child of an on-demand pool."""
 LINGER_S = 5.0
@@ -162,7 +163,7 @@ class InFlightJob(Struct, gc=False):
     arrival: Arrival
     head: Head
     task: TaskPolicy
-    release_at: float = inf
+    requeue_at: float = inf
     """When the job is handed back, or settled without its failure path, if it is still in the backlog."""
     is_plain: bool = False
     """Whether the job passes the allow-list in `celeriac._core.engine.plain`."""
@@ -197,9 +198,9 @@ class InFlightJob(Struct, gc=False):
     compared_delivery: Delivery | None = None
     """For a call under a rate limit that a child has compared with equal ones, the delivery as the broker has it.
 
-    That is what moves to a lane if the job has to wait there. The call is then compared again before it takes a turn,
+    That is what moves to a lane if the job has to wait there. The call is then compared again before it takes a token,
     because an equal call may have made its run needless meanwhile. Under a concurrency limit alone that would only cost
-    time, since a call that gives way frees its place at once.
+    time, since a call that gives way frees its permit at once.
     """
 
     @property
@@ -292,7 +293,7 @@ class ChildState:
         self.id = child
         self.pool_state = pool_state
         self.alone = alone
-        """Whether the child runs only suspect jobs, one at a time."""
+        """Whether the child runs only isolated jobs, one at a time."""
 
         self.base = 0
         """The number of slots while no job is waiting."""
@@ -330,7 +331,7 @@ class ChildState:
         """The number of jobs that were seen to start."""
 
         self.done = 0
-        """The number of jobs that finished in this step."""
+        """The number of jobs that finished in this pass."""
         self.done_s = 0.0
         """A lower bound on the seconds that those jobs took together. It is summed only after a slow commit.
 
@@ -433,7 +434,7 @@ class PoolState:
         self.spares: list[ChildState] = []
         """Surplus children left over from replacing those whose jobs waited. They finish their jobs and get no more."""
         self.alone: list[ChildState] = []
-        """The children that run suspect jobs, one at a time each."""
+        """The children that run isolated jobs, one at a time each."""
 
         self.backlog: deque[InFlightJob] = deque()
         """Claimed jobs that are not in any child. Usually empty."""
@@ -443,7 +444,7 @@ class PoolState:
         self.capacity = 0
         """How many more jobs fitted at the last request for messages."""
         self.delayed_until = -inf
-        """When the last of the messages that were released with a delay for this pool becomes due again.
+        """When the last of the messages that were requeued with a delay for this pool becomes due again.
 
         A message is delayed, instead of blocking its queue, if the pool may never get room by itself: its children
         cannot start, or its tasks wait for the results of other tasks.
@@ -455,7 +456,7 @@ class PoolState:
         """
 
         self.limited_reserve = 0
-        """How many more limited jobs to claim, because the next reserve will probably have places for them."""
+        """How many more limited jobs to claim, because the next reserve will probably have permits for them."""
         self.limited_behind: list[InFlightJob] = []
         """The limited jobs that arrived after the first job of `backlog`, and so must not get a slot before it."""
         self.limited_ready = 0
@@ -497,7 +498,7 @@ class LaneSearch(Struct):
 
     A lane is the part of a queue that holds the calls with one value of a task's `fair_by`. The broker serves lanes in
     turn, so if the backlog is in the lanes of one full pool, one round through the lanes reaches all other messages.
-    `celeriac._core.engine.deferral` creates and uses this record.
+    `celeriac._core.engine.search` creates and uses this record.
     """
 
     pool: PoolState
@@ -511,7 +512,7 @@ class Skipped(NamedTuple):
     """How many messages of one queue the node has had to set aside at once because their pool was full.
 
     `messages` is the largest such number since the monotonic time `since_at`, and `earlier` is that of the period
-    before. `celeriac._core.engine.deferral` keeps one record for each queue. The engine decides nothing by it. The node
+    before. `celeriac._core.engine.search` keeps one record for each queue. The engine decides nothing by it. The node
     reports the number for monitoring, so that the counts of the queue do not drop during each search.
     """
 
@@ -532,7 +533,7 @@ class QueueBlock(NamedTuple):
 
 
 class EngineState:
-    """Everything that the engine of one node remembers between steps.
+    """Everything that the engine of one node remembers between passes.
 
     `celeriac._core.engine.handling.new_state` creates it from the worker's settings and the policies of the registered
     tasks. Every event handler receives it and changes it in place.
@@ -549,8 +550,6 @@ class EngineState:
         "code",
         "confirming",
         "default_pool",
-        "deferral_budget",
-        "deferral_budget_at",
         "drain_at",
         "ends_at",
         "first_calls",
@@ -571,6 +570,8 @@ class EngineState:
         "refill_s",
         "rest_at",
         "resuming",
+        "search_budget",
+        "search_budget_at",
         "shared_lanes",
         "skipped",
         "spawns",
@@ -608,7 +609,7 @@ class EngineState:
         self.limited: deque[InFlightJob] = deque()
         """The jobs that wait for their rate limit or concurrency limit."""
         self.resuming: deque[InFlightJob] = deque()
-        """The durable jobs that wait to learn whether they have kept places (`celeriac._core.engine.kept_permits`)."""
+        """The durable jobs that wait to learn whether they have kept permits (`celeriac._core.engine.kept_permits`)."""
         self.first_calls: dict[Limiter, InFlightJob] = {}
         """The limited jobs that are prefetched like ordinary ones, until they are known to have started or left.
 
@@ -616,7 +617,7 @@ class EngineState:
         """
         queues = (queue for pool in self.pools.values() for queue in (pool.backlog, pool.isolated))
         self.backlogs = (*queues, self.limited, self.resuming)
-        """The backlog and the suspect queue of every pool, the limited jobs, and the resuming ones."""
+        """The backlog and the isolated jobs of every pool, the limited jobs, and the resuming ones."""
         self.limits = LimitState(policy.batch_max)
 
         self.children: dict[int, ChildState] = {}
@@ -628,7 +629,7 @@ class EngineState:
         """A heap, with the earliest alarm first."""
 
         self.progressed: list[ChildState] = []
-        """The children that finished a job in this step."""
+        """The children that finished a job in this pass."""
         self.check_at = inf
         """The earliest `check_at` of all children."""
 
@@ -637,9 +638,9 @@ class EngineState:
         self.refill_s = 0.0
         """How long it currently takes to commit an outcome and get the next message (`Delivered.refill_s`)."""
 
-        self.deferral_budget = policy.deferrals_per_s_max / 2
-        """How many messages may be set aside now, as of `deferral_budget_at`."""
-        self.deferral_budget_at = -inf
+        self.search_budget = policy.set_aside_per_s_max / 2
+        """How many messages may be set aside now, as of `search_budget_at`."""
+        self.search_budget_at = -inf
         self.rest_at = -inf
         """The earliest time for the next search. The pause lets other nodes take the messages that were set aside."""
         self.skipped: dict[str, Skipped] = {}
@@ -658,7 +659,7 @@ class EngineState:
         self.streak_length = 0
         """How many of the latest messages were all for `streak_pool`."""
         self.refill_at = inf
-        """When to wake up for a request that must wait for `rest_at`, for the deferral budget or for a block to end.
+        """When to wake up for a request that must wait for `rest_at`, for the search budget or for a block to end.
 
         It is infinite if no request is waiting. It is not related to `refill_s`.
         """
@@ -760,7 +761,7 @@ class EngineState:
 
         When a process with many jobs dies, the cause is unknown and every running job counts a crash. So that this
         never makes a dead letter of a harmless task, a task's last allowed run is isolated, and a crash then is its
-        own. The tasks that a deploy has interrupted are no suspects, or they would all wait for each other.
+        own. The tasks that a deploy has interrupted are not isolated, or they would all wait for each other.
         """
         if not pool.shared or not self.is_last_attempt(job):
             return False
@@ -787,10 +788,10 @@ class EngineState:
 
 
 class EngineOutput(Struct):
-    """The effects that the handlers collect during one step.
+    """The effects that the handlers collect during one pass.
 
-    `handle_events` creates an instance and passes it to every handler. At the end it returns `effects`, followed by one `Settle`
-    effect with all `items`, the request for messages in `take`, and `exit`.
+    `handle_events` creates an instance and passes it to every handler. At the end it returns `effects`, followed by one
+    `Settle` effect with all `items`, the request for messages in `take`, and `exit`.
     """
 
     effects: list[Effect] = []

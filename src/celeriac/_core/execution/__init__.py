@@ -34,8 +34,8 @@ Stopping a task that shares its process
 ---------------------------------------
 
 To kill a process for the sake of one task would also end the other tasks in it. Such a task is stopped by an exception
-from `_core/model/runs/task_exit.py` instead. ``except Exception`` does not catch it, so a task that handles all its errors
-stops too.
+from `_core/model/runs/task_exit.py` instead. ``except Exception`` does not catch it, so a task that handles all its
+errors stops too.
 
 Chains and chords
 -----------------

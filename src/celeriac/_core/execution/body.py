@@ -196,7 +196,7 @@ def run_body(run: Run, coroutine: Coroutine[Any, Any, Any]) -> Any:
         return run.run_coroutine(await_body(run, coroutine))
     except BaseException:
         if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
-            coroutine.close()  # interrupted before its first step
+            coroutine.close()  # interrupted before it began
         raise
 
 

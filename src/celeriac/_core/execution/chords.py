@@ -8,10 +8,10 @@ Counting is one atomic step in the result store. The resulting messages and reco
 outcome. A run that is repeated between the count and the commit is counted only once, and continues from there. A
 prefork child leaves most of the counting to its node (`DeferredParts`).
 
-If one header task is revoked, the body fails. If the whole workflow is, the body is revoked too. The task that completes
-the chord cannot tell these apart by itself, because it may have started before the revocation. The *owners* of a task
-are the calls whose revocation also ends it, such as its workflow. So a header task that a worker discards as revoked
-lists in its entry the revoked owners that it shares with the body (`revocation_of_body`).
+If one header task is revoked, the body fails. If the whole workflow is, the body is revoked too. The task that
+completes the chord cannot tell these apart by itself, because it may have started before the revocation. The
+*ancestors* of a task are the calls whose revocation also ends it, such as its workflow. So a header task that a worker
+discards as revoked lists in its entry the revoked ancestors that it shares with the body (`revocation_of_body`).
 """
 
 from __future__ import annotations
@@ -216,7 +216,7 @@ class ChordPosition(Struct, frozen=True):
 class NextStep(Struct, frozen=True):
     """The next step of a workflow and the steps after it."""
 
-    node: Expression
+    expression: Expression
     rest: FollowingSteps
 
 
@@ -245,15 +245,15 @@ def resolve_next_step(following: FollowingSteps) -> NextStep:
 
     Other clients may not have merged them. Raises DecodeError.
     """
-    node = _node(following[-1])
+    expression = _as_expression(following[-1])
     rest = following[:-1]
-    while rest and ends_in_group(node):
-        node = concatenate(node, _node(rest[-1]))
+    while rest and ends_in_group(expression):
+        expression = concatenate(expression, _as_expression(rest[-1]))
         rest = rest[:-1]
-    return NextStep(node, rest)
+    return NextStep(expression, rest)
 
 
-def _node(step: Any) -> Expression:
+def _as_expression(step: Any) -> Expression:
     return step if isinstance(step, EXPRESSIONS) else expression_of(step)
 
 
@@ -276,22 +276,22 @@ def revocation_of_body(revoked_ancestors: Iterable[str], skipped: Iterable[Any])
     """Return the error with which a header task tells that the body is revoked too, or None if it is not.
 
     Args:
-        revoked_ancestors: The ids of the header task's owners that are revoked.
-        skipped: The signatures of the steps up to the end of that task. An owner among them is a task within the
+        revoked_ancestors: The ids of the header task's ancestors that are revoked.
+        skipped: The signatures of the steps up to the end of that task. An ancestor among them is a task within the
             header that has replaced itself. It owns only its replacement and not the body, so it is left out.
     """
     skipped_ids = {task_id for signature in skipped for task_id, _ in iter_task_ids(signature)}
-    owners = sorted(set(revoked_ancestors) - skipped_ids)
-    return TaskRevokedError(_BODY_REVOKED, *owners) if owners else None
+    ancestors = sorted(set(revoked_ancestors) - skipped_ids)
+    return TaskRevokedError(_BODY_REVOKED, *ancestors) if ancestors else None
 
 
 def _raise_if_body_is_revoked(entries: Iterable[HeaderEntry]) -> None:
     errors = [entry.value for entry in entries if entry.state != states.SUCCESS]
     revocations = [error.args for error in errors if isinstance(error, TaskRevokedError)]
     # The arguments of an error from `revocation_of_body` are `_BODY_REVOKED` and the ids of the revoked calls.
-    owners = {owner for args in revocations if args[:1] == (_BODY_REVOKED,) for owner in args[1:]}
-    if owners:
-        raise _BodyRevoked(*owners)
+    ancestors = {ancestor for args in revocations if args[:1] == (_BODY_REVOKED,) for ancestor in args[1:]}
+    if ancestors:
+        raise _BodyRevoked(*ancestors)
 
 
 def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Iterator[Record | Message]:
@@ -325,7 +325,7 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
             new_id = workflow.derived_ids(position.task_id, f"JOINED {position.group_id}")
             results = _decode_results(workflow, position.group_id, completed)
             body = resolve_next_step(position.following)
-            actions = body_starts(body.node, results, new_id, position.reply_to, body.rest or None)
+            actions = body_starts(body.expression, results, new_id, position.reply_to, body.rest or None)
         except BackendUnavailable:
             raise
         except _BodyRevoked as revocation:
@@ -383,7 +383,8 @@ def retry_backend_call(do: Callable[[], R], run: Run | None = None) -> R:
         run: The run for which it is made, if that is not the current run.
 
     Raises:
-        BackendUnavailable: After five minutes, or after a few seconds if the worker is stopping and replicas are absent.
+        BackendUnavailable: After five minutes, or after a few seconds if the worker is stopping and replicas are
+        absent.
     """
     ends_at = time.monotonic() + _UNAVAILABLE_S_MAX
     pause_s = _RETRY_FIRST_S

@@ -1,8 +1,8 @@
 """Raising an interrupt, such as that of a time limit or a termination, in a coroutine.
 
-A coroutine runs in *steps*, each from one suspension at an ``await`` to the next. Between two steps the thread runs the
-code of the event loop, and an exception that is raised there would miss the coroutine. So the coroutine's asyncio task
-is cancelled instead, and a wrapper replaces the resulting `CancelledError` with an exception that gives the cause.
+A coroutine runs in *slices*, each from one suspension at an ``await`` to the next. Between two slices the thread runs
+the code of the event loop, and an exception that is raised there would miss the coroutine. So the coroutine's asyncio
+task is cancelled instead, and a wrapper replaces the resulting `CancelledError` with an exception that gives the cause.
 
 That exception is also a `CancelledError`, so the standard library performs its usual cleanup, such as cancelling the
 tasks of a group or releasing a lock.
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
 
 INTERRUPT_ERRORS = (SoftTimeLimitExceeded, TimeLimitExit, TerminateExit, WorkerTerminate)
 """The exceptions that may be raised in a task body from outside."""
-_STEPPING_MODULES = (__name__, "asyncio.events")
-"""The modules whose code runs just before and after a step of a coroutine."""
+_SLICING_MODULES = (__name__, "asyncio.events")
+"""The modules whose code runs just before and after a slice of a coroutine."""
 
 
 class InterruptibleCoroutine:
@@ -101,7 +101,7 @@ class ShieldedCoroutine(InterruptibleCoroutine):
     """An interruptible coroutine that other threads may interrupt only while its own code runs.
 
     Another thread interrupts with an asynchronous exception, which must not arrive in the code of the event loop. The
-    thread's `Shield` holds such an exception back between `enter` and `leave`. The caller must have entered the guard
+    thread's `Shield` holds such an exception back between `enter` and `leave`. The caller must have entered the shield
     before it runs the loop.
     """
 
@@ -114,17 +114,17 @@ class ShieldedCoroutine(InterruptibleCoroutine):
 
     def throw(self, error: BaseException, value: object = None, traceback: object = None) -> Any:
         """Throw into the coroutine, replacing our own cancellation with the interrupt that caused it."""
-        return self._step(self.coroutine.throw, self._reason_for(error))
+        return self._run_slice(self.coroutine.throw, self._reason_for(error))
 
     def _send(self, value: Any) -> Any:
-        return self._step(self.coroutine.send, value)
+        return self._run_slice(self.coroutine.send, value)
 
-    def _step(self, call: Callable[[Any], Any], value: Any) -> Any:
+    def _run_slice(self, call: Callable[[Any], Any], value: Any) -> Any:
         """Resume the coroutine with ``call(value)``, and allow interrupts only until it suspends again.
 
-        The guard shields the code of the event loop, so it is left for the step and entered again afterwards. An
+        The shield protects the code of the event loop, so it is left for the slice and entered again afterwards. An
         interrupt can also arrive in this method, where it would miss the coroutine. It is then thrown into the
-        coroutine in another turn of the loop below.
+        coroutine in another iteration of the loop below.
         """
         shield = self._shield
         depth = shield.inside
@@ -166,13 +166,13 @@ def unwrap_interrupt(error: BaseException) -> BaseException:
     return original.with_traceback(error.__traceback__)
 
 
-def is_between_steps(frame: FrameType | None) -> bool:
+def is_between_slices(frame: FrameType | None) -> bool:
     """Return whether a signal has arrived in the code that resumes or reschedules the current task's coroutine.
 
     An exception there would miss the coroutine, which would then never run again.
     """
     while frame is not None and not frame.f_code.co_flags & inspect.CO_COROUTINE:
-        if frame.f_globals.get("__name__") in _STEPPING_MODULES:
+        if frame.f_globals.get("__name__") in _SLICING_MODULES:
             return True
         frame = frame.f_back
     return False

@@ -32,7 +32,7 @@ The first row that applies decides:
 
 A time limit or a termination must also reach a coroutine that is suspended in an ``await``. The runner therefore wraps
 the coroutine (see `celeriac._core.execution.coroutine_interrupts`), and offers `break_in` to signal handlers and
-`wake_coroutine` to other threads. A *guard* is the object that records an interrupt for a thread until it is safe to
+`wake_coroutine` to other threads. A *shield* is the object that records an interrupt for a thread until it is safe to
 raise it (`celeriac._core.model.runs.shield`).
 
 `run_in_thread` serves the opposite case: a coroutine that has to call blocking code.
@@ -55,7 +55,7 @@ from celeriac._core.execution.coroutine_interrupts import (
     INTERRUPT_ERRORS,
     InterruptibleCoroutine,
     ShieldedCoroutine,
-    is_between_steps,
+    is_between_slices,
     unwrap_interrupt,
 )
 from celeriac._core.model.runs.context import get_current_run, get_worker_run
@@ -90,7 +90,7 @@ class CoroutineRunner:
     module's docstring shows which loop runs a coroutine.
 
     Args:
-        guard: The guard of the creating thread, if other threads may interrupt it.
+        shield: The shield of the creating thread, if other threads may interrupt it.
     """
 
     def __init__(self, shield: Shield | None = None) -> None:
@@ -172,13 +172,13 @@ class CoroutineRunner:
             return False
 
         is_current = running_loop() is not None and asyncio.current_task() is task
-        if is_current and not is_between_steps(inspect.currentframe()):
+        if is_current and not is_between_slices(inspect.currentframe()):
             return False
         task.get_loop().call_soon_threadsafe(interruptible.break_in, error)
         return True
 
     def wake_coroutine(self) -> None:
-        """Wake the suspended coroutine, if any, to deliver the guard's deferred interrupt. Called by another thread."""
+        """Wake the suspended coroutine, if any, to deliver the shield's deferred interrupt. Called by another thread."""
         interruptible = self.interruptible
         if interruptible is not None and (task := interruptible.task) is not None:
             with suppress(RuntimeError):  # closed: the thread is ending
@@ -192,7 +192,7 @@ class CoroutineRunner:
             close_loop(loop)
 
     def _deliver(self, interruptible: InterruptibleCoroutine) -> None:
-        """Raise the guard's deferred interrupt in the suspended coroutine. Called on the loop's thread."""
+        """Raise the shield's deferred interrupt in the suspended coroutine. Called on the loop's thread."""
         shield = self._shield
         if shield is None or interruptible is not self.interruptible:
             return
@@ -212,12 +212,12 @@ class CoroutineRunner:
 
         async def report() -> None:
             # Django keeps state such as the time zone in `asgiref.Local` objects, whose values the loop's thread sees
-            # only after adopting them. That is done only for a runner with a guard. Any other caller may itself be
+            # only after adopting them. That is done only for a runner with a shield. Any other caller may itself be
             # inside a call of asgiref, whose own locals name the caller's thread and would be adopted too.
             if self._shield is not None:
                 adopt_locals()
             self.interruptible = interruptible
-            loop.call_soon(self._deliver, interruptible)  # an interrupt that arrived before this step
+            loop.call_soon(self._deliver, interruptible)  # an interrupt that arrived before this slice
             try:
                 try:
                     value = await _unwrap_interrupts(coroutine)
@@ -255,7 +255,7 @@ class CoroutineRunner:
         finally:
             self.interruptible = None
             if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
-                coroutine.close()  # interrupted before its first step
+                coroutine.close()  # interrupted before it began
 
             if not task.done():
                 self._end(loop, task)

@@ -24,7 +24,7 @@ def call_in_hub(delay_s: float, function: Callable[[], None]) -> Any:
     """Have the hub of a patched process call `function` after a delay. Return the function that cancels this."""
     if _is_gevent():
         timer = sys.modules["gevent"].get_hub().loop.timer(delay_s)
-        timer.start(function, update=True)  # the hub's time is that of its last turn
+        timer.start(function, update=True)  # the hub's time is that of its last iteration
         return timer.close
     return importlib.import_module("eventlet.hubs").get_hub().schedule_call_global(delay_s, function).cancel
 

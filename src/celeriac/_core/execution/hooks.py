@@ -39,12 +39,12 @@ class RunHooks:
         run_coroutine: Runs a coroutine to its end, for a run that is not on an event loop.
     """
 
-    __slots__ = ("_context", "_run_coroutine", "_stays_in_place", "deferred")
+    __slots__ = ("_calls_directly", "_context", "_run_coroutine", "deferred")
 
     def __init__(self, run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         self._run_coroutine = run_coroutine
         self._context: _HookContext | None = None
-        self._stays_in_place: bool | None = None
+        self._calls_directly: bool | None = None
         """Whether plain hooks are called in the run's own context. The first call decides it."""
         self.deferred: list[tuple[str, Callable[[], Awaitable[object]], BaseException | None]] = []
         """The name of each deferred hook or signal, its call, and the exception that was being handled then."""
@@ -55,10 +55,10 @@ class RunHooks:
         A plain hook is called directly, unless the run also has coroutine hooks or blocks an event loop. All of its
         hooks then use the hook context, so that a token from one of them is valid in the others.
         """
-        if self._stays_in_place is None:
-            self._stays_in_place = not (_has_coroutine_hooks(run) or _blocks_a_loop(run))
+        if self._calls_directly is None:
+            self._calls_directly = not (_has_coroutine_hooks(run) or _blocks_a_loop(run))
 
-        if self._stays_in_place:
+        if self._calls_directly:
             value = hook()
         else:
             with self._hook_context() as context:
@@ -170,7 +170,7 @@ def _take_values(source: Context, added: _Tokens) -> None:
 
 
 class _InContext(Generator[Any, Any, Any]):
-    """An awaitable that makes each step of a coroutine in `context`, instead of that of its asyncio task."""
+    """An awaitable that runs each slice of a coroutine in `context`, instead of that of its asyncio task."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], context: Context) -> None:
         self._coroutine = coroutine

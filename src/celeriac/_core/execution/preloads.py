@@ -157,10 +157,10 @@ class _HeldContext:
         on_error: Called if it ends with an error after it was entered, as a task group does when a member fails.
     """
 
-    _holder: asyncio.Task[None]
+    _context_task: asyncio.Task[None]
     """The asyncio task that enters the context manager, and waits inside it."""
     _is_over: asyncio.Event
-    """Set to make `_holder` leave the context manager."""
+    """Set to make `_context_task` leave the context manager."""
 
     def __init__(
         self, function: Preload, manager: AbstractAsyncContextManager[object], on_error: Callable[[], object]
@@ -183,11 +183,11 @@ class _HeldContext:
 
         entered: asyncio.Future[None] = loop.create_future()
         self._is_over = asyncio.Event()
-        self._holder = Context().run(loop.create_task, self._hold(entered))  # not as part of the current run
+        self._context_task = Context().run(loop.create_task, self._hold(entered))  # not as part of the current run
 
-        await asyncio.wait([entered, self._holder], return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([entered, self._context_task], return_when=asyncio.FIRST_COMPLETED)
         if not entered.done():
-            self._holder.result()
+            self._context_task.result()
 
     async def _hold(self, entered: asyncio.Future[None]) -> None:
         import asyncio
@@ -209,7 +209,7 @@ class _HeldContext:
         """Leave the context manager, unless its loop was closed because the process has failed or the test is over."""
         import asyncio
 
-        loop = self._holder.get_loop()
+        loop = self._context_task.get_loop()
         if loop.is_closed():
             return
 
@@ -226,7 +226,7 @@ class _HeldContext:
         import asyncio
 
         self._is_over.set()
-        await asyncio.wait([self._holder])
+        await asyncio.wait([self._context_task])
 
 
 def name_of(function: Preload) -> str:

@@ -9,7 +9,7 @@ in the *hub*, which is the loop of gevent or eventlet, is interrupted by a timer
 interrupted by the timer thread: with a signal on the main thread, and with an asynchronous exception on any other. The
 timer thread repeats its attempt until the limit is disarmed.
 
-A *shielded section* is code that must not be interrupted, such as a request to a store. Each thread has a *guard*,
+A *shielded section* is code that must not be interrupted, such as a request to a store. Each thread has a *shield*,
 which knows whether the thread is in one, and keeps an interrupt until the section ends
 (`celeriac._core.model.runs.shield`). Only a `ThreadShield` can also be sent an interrupt by another thread.
 """
@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any
 from celeriac._core.execution.coroutine_interrupts import (
     INTERRUPT_ERRORS,
     ShieldedCoroutine,
-    is_between_steps,
+    is_between_slices,
     unwrap_interrupt,
 )
 from celeriac._core.execution.coroutines import CoroutineRunner
@@ -53,8 +53,8 @@ def limit_step(run: Run, soft_time_limit_s: float) -> AbstractContextManager[Non
     The error is raised at most once, never after the block, and never in a shielded section. A coroutine that is
     waiting is cancelled, as by `asyncio.timeout`: it sees `CancelledError`, and the block raises the error.
 
-    The task's own soft limit is not raised while a block runs. If it becomes due meanwhile, it starts anew when the last
-    block ends. In the sandbox, the limit is on the virtual clock. An eager run has no time limits.
+    The task's own soft limit is not raised while a block runs. If it becomes due meanwhile, it starts anew when the
+    last block ends. In the sandbox, the limit is on the virtual clock. An eager run has no time limits.
 
     Args:
         run: The run of the task.
@@ -242,7 +242,7 @@ class _Limit:
         if not self._may_interrupt() or shields.mine is not self._shield:
             return
         if self._task is not None:
-            is_in_own_coroutine = _current_task() is self._task and not is_between_steps(frame)
+            is_in_own_coroutine = _current_task() is self._task and not is_between_slices(frame)
             if not is_in_own_coroutine:
                 return
 
@@ -265,7 +265,7 @@ class _Limit:
         if not shield.inside:
             return False
         # A `ThreadShield` also shields the code of the event loop. That section ends when the coroutine of the task's
-        # body resumes, and the block may be in another coroutine. So the error is not left with the guard then, and
+        # body resumes, and the block may be in another coroutine. So the error is not left with the shield then, and
         # the limit stays armed for the timers.
         is_own_section = self._task is None or not isinstance(shield, ThreadShield)
         if is_own_section and shield.pending_interrupt is None:

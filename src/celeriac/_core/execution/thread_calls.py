@@ -1,7 +1,7 @@
 """The calls that a coroutine task makes on other threads, such as with `asyncio.to_thread` or ``sync_to_async``.
 
-Cancelling the await does not stop such a call. Left alone, the calls of interrupted tasks would go on working, and would
-occupy the executor's threads until no other task gets one.
+Cancelling the await does not stop such a call. Left alone, the calls of interrupted tasks would go on working, and
+would occupy the executor's threads until no other task gets one.
 
 So `run_in_executor` of the event loop is replaced with a function that records each call in the current run. A call is
 *abandoned* once its future is cancelled, so that nothing awaits it any more. After a time limit or a termination has
@@ -73,7 +73,7 @@ class ThreadCall(asyncio.Future[Any]):
 
     def perform(self, function: Callable[..., Any], *args: Any) -> Any:
         """Make the call, on the executor's thread."""
-        # For the time of the call, this thread gets a guard through which another thread can raise an exception in it.
+        # For the time of the call, this thread gets a shield through which another thread can raise an exception in it.
         own = shields.mine
         self._shield = shields.mine = ThreadShield()
 

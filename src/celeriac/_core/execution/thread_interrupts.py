@@ -10,12 +10,12 @@ from celeriac._core.model.errors import SoftTimeLimitExceeded
 from celeriac._core.model.runs.shield import Shield
 from celeriac._core.system.interpreter import raise_in_thread
 
-_DELIVERY_STEPS = 100
+_DELIVERY_ITERATIONS = 100
 """An exception arrives at the latest when a loop repeats."""
 
 
 class ThreadShield(Shield):
-    """The interrupt guard of the thread that creates it.
+    """The shield of the thread that creates it.
 
     An exception arrives between two bytecode instructions, never during a C call. It never arrives outside the intended
     body:
@@ -30,13 +30,13 @@ class ThreadShield(Shield):
         self._thread = threading.get_ident()
 
     def adopt(self) -> None:
-        """Guard the calling thread from now on. Call it while no body is running."""
+        """Shield the calling thread from now on. Call it while no body is running."""
         self._thread = threading.get_ident()
 
     def send_interrupt(self, error: BaseException, is_open: Callable[[], bool]) -> bool:
         """Interrupt the thread. Return False if `is_open` does, or if a soft limit would replace a deferred exception.
 
-        Call it from another thread. The exception loses its arguments unless the guard defers it.
+        Call it from another thread. The exception loses its arguments unless the shield defers it.
         """
         with self._sending:
             if isinstance(error, SoftTimeLimitExceeded) and isinstance(self.pending_interrupt, BaseException):
@@ -71,7 +71,7 @@ def _withdraw(thread: int) -> None:
     try:
         if thread == threading.get_ident():
             raise_in_thread(thread, _Withdrawn)
-            for _ in range(_DELIVERY_STEPS):
+            for _ in range(_DELIVERY_ITERATIONS):
                 pass
         raise_in_thread(thread, None)
     except _Withdrawn:

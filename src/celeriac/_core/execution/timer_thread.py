@@ -73,7 +73,7 @@ class TimerThread:
 
     def _watch(self) -> None:
         while True:
-            self._wake_at = inf  # so that an action that is added during this turn causes another
+            self._wake_at = inf  # so that an action that is added during this iteration causes another
             now = time.monotonic()
             on_thread = self._on_thread.copy()
             signal_times = self._in_handler.copy().values()

@@ -9,9 +9,9 @@ Read `definitions.py` first, and then `buckets.py`.
 Enforcing a limit
 -----------------
 
-The engine holds a limited job until its turn (`_core/engine/limits.py`, ADR 21). A worker must not collect the whole
-backlog, so it holds only the jobs that it expects to start soon. `_core/engine/admission.py` leaves the others in a
-lane, or returns them with a delay on a broker without lanes.
+The engine holds a limited job until it may start (`_core/engine/limits.py`, ADR 21). A worker must not collect the
+whole backlog, so it holds only the jobs that it expects to start soon. `_core/engine/admission.py` leaves the others in
+a lane, or returns them with a delay on a broker without lanes.
 
 A paused task is treated as one whose limit allows no start. A node learns of the pause in `worker/node/pauses.py`.
 
@@ -23,16 +23,16 @@ a job starts, its node takes a *permit* that covers all buckets of the job (`wor
 decides what a bucket allows, and `table.py` stores it.
 
 For short jobs under a concurrency limit, the requests for each permit would cost more than the job. The node therefore
-takes the places of several jobs at once, and prefetches those jobs (`_core/engine/reserve.py`).
+takes the permits of several jobs at once, and prefetches those jobs (`_core/engine/reserve.py`).
 
-A durable task keeps its places from one run to the next, unless it waits in between (`kept_permits.py`,
+A durable task keeps its permits from one run to the next, unless it waits in between (`kept_permits.py`,
 `_core/engine/kept_permits.py` and `worker/node/kept_permits.py`).
 
 Three other parties use a bucket:
 
 - An operator changes a limit through `operations/waiting/limits.py`.
-- A running call corrects its cost, or holds the bucket for a time, through `_client/named_limits.py`.
-- A step of a durable task asks for its own turn, in `_features/durable/step_rates.py` and
+- A running call corrects its cost, or starts a cooldown, through `_client/named_limits.py`.
+- A step of a durable task asks for its own token, in `_features/durable/step_rates.py` and
   `_features/durable/step_tokens.py`.
 
 Lanes
@@ -43,7 +43,8 @@ broker therefore divides a queue into *lanes* (`_core/model/ports/lanes.py`, ADR
 keeps the order of an ordered lane by delivering one of its messages at a time.
 
 The sender chooses the lane of a call in `_client/lanes.py`. The name of the lane comes from `lanes.py`, and contains a
-digest of the call's key, which `keys.py` compares and hashes. Operators select lanes through `operations/waiting/selection.py`.
+digest of the call's key, which `keys.py` compares and hashes. Operators select lanes through
+`operations/waiting/selection.py`.
 
 Each store has its own implementation: `adapters/redis/lua/lanes.lua` on Redis (ADR 51), `adapters/sql/lanes.py` on SQL
 databases (ADR 52), and `adapters/sqlite/lanes.py` on SQLite.

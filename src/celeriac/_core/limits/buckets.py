@@ -1,14 +1,14 @@
 """The arithmetic of cluster-wide limits. A *bucket* is one limit or, for a limit with `by`, one key of it.
 
-A *turn* is the right to one start under a rate, and a *place* is the right to one run under a concurrency limit. A
-start needs both. Turns are granted only when they are nearly due, so that a task which waits for one limit holds
+A *token* is the right to one start under a rate, and a *permit* is the right to one run under a concurrency limit. A
+start needs both. Tokens are granted only when they are nearly due, so that a task which waits for one limit holds
 nothing of another. Nodes that are refused queue up in the bucket's record as *waiters*, because otherwise the node that
 is nearest to the store would always win. All times are POSIX seconds.
 
-A start with a cost takes that many turns. It waits only for the first of them, so a large call cannot starve.
+A start with a cost takes that many tokens. It waits only for the first of them, so a large call cannot starve.
 
-A *hold* closes a bucket for a time, as a task requests when a provider answers with ``Retry-After``. A *reserve*
-consists of places that a node takes beyond those for its idle slots, so that it can prefetch short jobs.
+A *cooldown* closes a bucket for a time, as a task requests when a provider answers with ``Retry-After``. A *reserve*
+consists of permits that a node takes beyond those for its idle slots, so that it can prefetch short jobs.
 
 The functions do no I/O. Each takes the stored `BucketRecord`, and those that change it return a new record.
 """
@@ -27,36 +27,36 @@ from celeriac._core.model.calls.policy import SharedLimit
 POLL_MIN_S = 0.02
 _POLL_MAX_S = 1.0
 _POLL_SHARE = 1 / 8
-"""While all places are taken, a node asks again after this share of the time for which it has waited."""
+"""While all permits are taken, a node asks again after this share of the time for which it has waited."""
 _OVERDUE_S = 0.5
-"""A node queues up for a place only after this time, because the place is unused until that node asks again."""
+"""A node queues up for a permit only after this time, because the permit is unused until that node asks again."""
 _ABSENT_S = 0.25
 """A waiter that is this late loses its position."""
 _LATE_S = 0.05
-"""A turn that is due for less than this is probably about to be taken."""
+"""A token that is due for less than this is probably about to be taken."""
 RARE_S = 2.0
-"""A turn that closes its bucket for this long is too valuable to lose. A node keeps a slot free while it asks for one, and
+"""A token that closes its bucket for this long is too valuable to lose. A node keeps a slot free while it asks for one, and
 gives it back if no job uses it."""
 RESERVE_SHARE = 0.5
-"""A reserve is granted only while at most this share of the places is taken, by all nodes together."""
+"""A reserve is granted only while at most this share of the permits is taken, by all nodes together."""
 _MINUTE_S = 60.0
 _IDLE_KEEP_S = 2 * _MINUTE_S
 _RUNNING_KEEP_S = 30 * 86400.0
 """The lifetime of an unchanged record with runs, so that those of a killed node are removed eventually."""
 _KEEP_MAX_S = 3650 * 86400.0
-"""Stores refuse the lifetime that an absurd cost or hold would give."""
+"""Stores refuse the lifetime that an absurd cost or cooldown would give."""
 
 
 class Waiter(Struct, frozen=True, array_like=True):
     """A position in the queue of a bucket.
 
     It belongs to a node that this bucket, and no other, has refused. With `is_step`, it belongs to a step of a durable
-    task, which asks for its own turn (`_features/durable/step_tokens.py`).
+    task, which asks for its own token (`_features/durable/step_tokens.py`).
     """
 
     node: str
     until: float
-    """When the position is lost, unless its owner has asked again."""
+    """When the position is lost, unless its node or step has asked again."""
     cost: float = 1.0
     is_step: bool = False
     line: str = ""
@@ -67,13 +67,13 @@ class BucketRecord(Struct, frozen=True, omit_defaults=True):
     """The stored state of a bucket."""
 
     last_at: float | None = None
-    """The latest turn that was granted."""
+    """The latest token that was granted."""
     interval_s: float = 0.0
     """The interval at the latest request."""
     line: str = ""
     """The `Asker.line` that the latest start was granted to."""
     running: dict[str, int] = {}
-    """The number of places that each node holds, or each durable task that has kept one (`kept_permits.py`).
+    """The number of permits that each node holds, or each durable task that has kept one (`kept_permits.py`).
 
     Runs count only while the bucket has a concurrency limit.
     """
@@ -84,11 +84,11 @@ class BucketRecord(Struct, frozen=True, omit_defaults=True):
     starts_before: int = 0
     """Those of the minute before it."""
     cost: float = 1.0
-    """The number of intervals from `last_at` to the next turn: the cost of that start, with the corrections since."""
+    """The number of intervals from `last_at` to the next token: the cost of that start, with the corrections since."""
     cooldown_until: float = 0.0
-    """The end of the latest hold. It is apart from `cost`, so that neither a refund nor a new rate shortens it."""
+    """The end of the latest cooldown. It is apart from `cost`, so that neither a refund nor a new rate shortens it."""
     cooldown_s: float = 0.0
-    """The length of a hold that no start has followed yet."""
+    """The length of a cooldown that no start has followed yet."""
 
     def next_token_at(self, interval_s: float) -> float:
         """Return the earliest time of the next start, which may be long past."""
@@ -104,7 +104,7 @@ class BucketRecord(Struct, frozen=True, omit_defaults=True):
 
 
 class RateToken(Struct, frozen=True):
-    """The latest turn that a bucket has granted, with all that is needed to give it back."""
+    """The latest token that a bucket has granted, with all that is needed to give it back."""
 
     limit: SharedLimit
     digest: str
@@ -124,9 +124,9 @@ class Asker(Struct, frozen=True, kw_only=True):
     """
     now: float
     ahead_s: float
-    """Turns are granted this long before they are due, which leaves time for the answer."""
+    """Tokens are granted this long before they are due, which leaves time for the answer."""
     catch_up_s: float
-    """A turn that is at most this late does not postpone the next one. Otherwise latency would lower the rate."""
+    """A token that is at most this late does not postpone the next one. Otherwise latency would lower the rate."""
     costs: Mapping[str, Sequence[float]] = {}
     """The cost of each wanted start, by the name of the limit. It has only the limits with a cost."""
 
@@ -136,12 +136,12 @@ class Asker(Struct, frozen=True, kw_only=True):
 
     def offset_s(self, limit: SharedLimit, index: int) -> float:
         """Return the time from the first of the starts to another."""
-        turns = sum(self.costs[limit.name][:index]) if limit.name in self.costs else index
-        return turns * limit.interval_s
+        tokens = sum(self.costs[limit.name][:index]) if limit.name in self.costs else index
+        return tokens * limit.interval_s
 
 
 def cost_of(waiters: Sequence[Waiter]) -> float:
-    """Return the number of turns that these waiters will take."""
+    """Return the number of tokens that these waiters will take."""
     return sum(waiter.cost for waiter in waiters)
 
 
@@ -169,7 +169,7 @@ def decide(
     `limits`, `records` and `waited_s` have one item for each bucket. `waited_s` says for how long that bucket has been
     refusing the asker.
 
-    A start is granted by all buckets or by none, and its time is the latest of their turns. A refused asker queues
+    A start is granted by all buckets or by none, and its time is the latest of their tokens. A refused asker queues
     up only if exactly one bucket has refused it.
     """
     records = [at_interval(record, limit.interval_s) for limit, record in zip(limits, records, strict=True)]
@@ -179,8 +179,8 @@ def decide(
 
     count = int(min(wanted, *amounts))
     if count:
-        turns = [(first_token_at(limit, record, asker), limit) for limit, record in buckets]
-        starts = tuple(max(at + asker.offset_s(limit, index) for at, limit in turns) for index in range(count))
+        tokens = [(first_token_at(limit, record, asker), limit) for limit, record in buckets]
+        starts = tuple(max(at + asker.offset_s(limit, index) for at, limit in tokens) for index in range(count))
         return Decision(starts, [granted(limit, record, asker, count) for limit, record in buckets], refusals)
 
     changed = [without_waiter(record, asker) for record in records]
@@ -207,7 +207,7 @@ def free_permits(limit: SharedLimit, record: BucketRecord) -> float:
 
 
 def spare_permits(limit: SharedLimit, record: BucketRecord, now: float) -> float:
-    """Return how many places a request may get if some are a reserve, which may be negative or infinite."""
+    """Return how many permits a request may get if some are a reserve, which may be negative or infinite."""
     if limit.interval_s or any(waiter.until > now for waiter in record.waiters):
         return 0
     if not limit.concurrency_max:
@@ -216,25 +216,25 @@ def spare_permits(limit: SharedLimit, record: BucketRecord, now: float) -> float
 
 
 def first_token_at(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
-    """Return the time of the next turn of the rate."""
+    """Return the time of the next token of the rate."""
     due_at = record.next_token_at(limit.interval_s)
     return due_at if due_at >= asker.now - asker.catch_up_s else asker.now
 
 
 def _due_tokens(limit: SharedLimit, record: BucketRecord, asker: Asker, cost_before: float) -> float:
-    """Return how many of the asker's starts have a turn of the rate within `Asker.ahead_s`.
+    """Return how many of the asker's starts have a token of the rate within `Asker.ahead_s`.
 
-    The waiters ahead of the asker take the first `cost_before` turns. The result may be infinite.
+    The waiters ahead of the asker take the first `cost_before` tokens. The result may be infinite.
     """
     due_s = asker.now + asker.ahead_s - first_token_at(limit, record, asker)
     if not limit.interval_s:
         return inf if due_s >= 0 else 0
-    # `turns` is the number of intervals from the asker's first turn to the end of that time, and is negative if that
-    # turn comes later. A start is due if the costs of the asker's earlier starts fit into it.
-    turns = max(-1.0, due_s / limit.interval_s - cost_before)
+    # `tokens` is the number of intervals from the asker's first token to the end of that time, and is negative if that
+    # token comes later. A start is due if the costs of the asker's earlier starts fit into it.
+    tokens = max(-1.0, due_s / limit.interval_s - cost_before)
     if limit.name not in asker.costs:
-        return floor(turns) + 1
-    return sum(taken <= turns for taken in accumulate(asker.costs[limit.name], initial=0.0))
+        return floor(tokens) + 1
+    return sum(taken <= tokens for taken in accumulate(asker.costs[limit.name], initial=0.0))
 
 
 def waiters_before(record: BucketRecord, asker: Asker) -> list[Waiter]:
@@ -267,16 +267,17 @@ def granted(limit: SharedLimit, record: BucketRecord, asker: Asker, count: int) 
     )
 
 
-def without_token(record: BucketRecord, _now: float, turn: RateToken) -> BucketRecord:
-    """Return the record after an unused turn was given back. That has no effect once a later one is granted.
+def without_token(record: BucketRecord, _now: float, token: RateToken) -> BucketRecord:
+    """Return the record after an unused token was given back. That has no effect once a later one is granted.
 
-    The nodes that wait lose their positions, because one that no longer has a job would keep its own for a whole interval.
+    The nodes that wait lose their positions, because one that no longer has a job would keep its own for a whole
+    interval.
     """
-    if record.last_at != turn.at:
+    if record.last_at != token.at:
         return record
     return replace(
         record,
-        cost=max(0.0, record.cost - turn.cost),
+        cost=max(0.0, record.cost - token.cost),
         starts=max(0, record.starts - 1),
         waiters=tuple(waiter for waiter in record.waiters if waiter.is_step),
     )
@@ -285,7 +286,7 @@ def without_token(record: BucketRecord, _now: float, turn: RateToken) -> BucketR
 def corrected(record: BucketRecord, now: float, difference: float) -> BucketRecord:
     """Return the record after a start has cost `difference` more than it was charged. Idle time is not saved up.
 
-    If the bucket is still closed by the last start, the difference moves its next turn. If it is open again, a
+    If the bucket is still closed by the last start, the difference moves its next token. If it is open again, a
     refund has no effect, and an extra cost closes the bucket from `now` on.
     """
     if record.last_at is not None and record.last_at + record.cost * record.interval_s > now:
@@ -304,7 +305,7 @@ def with_cooldown(record: BucketRecord, now: float, cooldown_s: float) -> Bucket
 
 
 def reopened(record: BucketRecord, now: float) -> BucketRecord:
-    """Return the record without a hold, and without the wait that a cost has caused."""
+    """Return the record without a cooldown, and without the wait that a cost has caused."""
     is_charged = record.cost > 1 and record.next_token_at(record.interval_s) > now
     if record.cooldown_until <= now and not is_charged:
         return record
@@ -312,7 +313,7 @@ def reopened(record: BucketRecord, now: float) -> BucketRecord:
 
 
 def with_permits(record: BucketRecord, node: str, count: int) -> BucketRecord:
-    """Return the record in which a node holds `count` places."""
+    """Return the record in which a node holds `count` permits."""
     running = {**record.running, node: count}
     return replace(record, running={name: held for name, held in running.items() if held})
 
@@ -326,8 +327,9 @@ def without_waiter(record: BucketRecord, asker: Asker) -> BucketRecord:
 def with_waiter(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: float) -> BucketRecord:
     """Return the record with the asker queued up, if that is worth it. Only this bucket has refused the asker."""
     is_full = free_permits(limit, record) <= len(waiters_before(record, asker))
-    # Queueing up for a place keeps it unused until the asker comes back. That is not worth it after a short wait, or if
-    # the latest start went to the asker's own line, because the place would then only pass between jobs of one line.
+    # Queueing up for a permit keeps it unused until the asker comes back. That is not worth it after a short wait, or
+    # if the latest start went to the asker's own line, because the permit would then only pass between jobs of one
+    # line.
     if is_full and (waited_s < _OVERDUE_S or record.line == asker.line):
         return record
     asks_at = retry_at(limit, record, asker, waited_s)
@@ -345,15 +347,15 @@ def queued(record: BucketRecord, waiter: Waiter, now: float) -> BucketRecord:
 
 
 def due_at(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
-    """Return the time from which it is worth asking for the next turn of the rate, which may be in the past."""
+    """Return the time from which it is worth asking for the next token of the rate, which may be in the past."""
     return first_token_at(limit, record, asker) - asker.ahead_s / 2
 
 
 def retry_at(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: float) -> float:
     """Return when to ask again a bucket that allows no start.
 
-    That is when the asker's own turn is near, or earlier if a waiter ahead of it may lose its position before then.
-    Nobody knows when a place will come free, so a full bucket is polled, less often the longer the asker has waited.
+    That is when the asker's own token is near, or earlier if a waiter ahead of it may lose its position before then.
+    Nobody knows when a permit will come free, so a full bucket is polled, less often the longer the asker has waited.
     """
     before = waiters_before(record, asker)
     own_token_at = due_at(limit, record, asker) + cost_of(before) * limit.interval_s

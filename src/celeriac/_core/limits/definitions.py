@@ -198,7 +198,7 @@ def _path_in(annotation: Any, names: Sequence[str]) -> tuple[KeyField, ...]:
     """Return the path to a nested field of an argument with this annotation.
 
     A worker reads the field from *plain data*, the dictionaries and lists that the argument was serialized to. Each
-    step therefore also has the field's name in that form, and its default.
+    element of the path therefore also has the field's name in that form, and its default.
 
     Raises:
         ValueError: An annotated class has no such field, or is serialized without the names of its fields.

@@ -1,12 +1,12 @@
-"""The places that a durable task keeps under its concurrency limits while it is between two runs.
+"""The permits that a durable task keeps under its concurrency limits while it is between two runs.
 
-A place usually belongs to a node, and ends with the run. A durable task, however, also ends a run where its code does
-not wait, for example because its worker is stopping. If another call took the place then, it would run between two
+A permit usually belongs to a node, and ends with the run. A durable task, however, also ends a run where its code does
+not wait, for example because its worker is stopping. If another call took the permit then, it would run between two
 steps that rely on the limit as a lock.
 
-The task therefore becomes the *holder* of its places. It appears in `BucketRecord.running` as a node does, and has a
+The task therefore becomes the *holder* of its permits. It appears in `BucketRecord.running` as a node does, and has a
 lease of its own, whose value is a `KeptPermits`. Any message of the task may then run without a permit, because the
-journal lets only one of them call the body. `_core/engine/kept_permits.py` decides when places are kept and freed.
+journal lets only one of them call the body. `_core/engine/kept_permits.py` decides when permits are kept and freed.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ HOLDER_START = "task:"
 
 
 class KeptPermits(Struct, frozen=True, omit_defaults=True):
-    """The places of one holder, and what nodes need to know about its message."""
+    """The permits of one holder, and what nodes need to know about its message."""
 
     buckets: tuple[str, ...]
-    """The ids of the buckets, in each of which it has one place."""
+    """The ids of the buckets, in each of which it has one permit."""
     lane: str = ""
-    """The lane of its message, if calls that wait for a place may be in front of it there."""
+    """The lane of its message, if calls that wait for a permit may be in front of it there."""
     due_at: float = 0.0
     """The POSIX time from which the message is expected to wait in that lane. A node that has it postpones this."""
     interrupted: str | None = None
@@ -41,12 +41,12 @@ class KeptPermits(Struct, frozen=True, omit_defaults=True):
 
 
 def lanes_of_holders(leases: Iterable[KeptPermits], now: float) -> frozenset[str]:
-    """Return the lanes in which the messages of these holders wait now, among calls that wait for a place."""
-    return frozenset(places.lane for places in leases if places.lane and places.due_at <= now)
+    """Return the lanes in which the messages of these holders wait now, among calls that wait for a permit."""
+    return frozenset(permits.lane for permits in leases if permits.lane and permits.due_at <= now)
 
 
 def holder_of(message: Message) -> str:
-    """Return the name under which the task of a message keeps places: ``task:be498459afe6738542636b403808705b``."""
+    """Return the name under which the task of a message keeps permits: ``task:be498459afe6738542636b403808705b``."""
     return HOLDER_START + digest_of([message.task, message.id])
 
 

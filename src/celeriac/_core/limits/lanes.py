@@ -14,7 +14,7 @@ These are the lanes of the task ``shop.pay`` for the tenant ``acme``, in an app 
     limit:shop.pay:1900fecbb650c2501144d90b4bf245c2:e8f7d3d3fa862bb2  the same, for messages from that fair lane
     limit::shop.pay:d793634e6c75c1d4ef3940ca1d381a57                  limits without a key
     limit::shop.pay:d793634e6c75c1d4ef3940ca1d381a57:p                the task is paused
-    limit:shop.pay:places:kept                                        durable tasks that need not wait (`kept_lane`)
+    limit:shop.pay:permits:kept                                       durable tasks that need not wait (`kept_lane`)
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ LIMIT = "limit:"
 UNKEYED_LIMIT = "limit::"
 """The start of the lane of limits without a key. Redis keeps such a backlog visible in the queue's list."""
 
-_KEPT = "places:kept"
+_KEPT = "permits:kept"
 """The end of the name of a `kept_lane`. It has a colon, so that the name does not look like that of a key's lane."""
 _LABEL_CHARS_MAX = 40
 _NOT_IN_LABEL = re.compile(r"[^\w.,-]", re.ASCII)
@@ -92,8 +92,8 @@ def pause_lane(task: str) -> str:
 def kept_lane(task: str) -> str:
     """Return the lane for the messages of a durable task that need not wait for its limits.
 
-    A durable task may end a run and go on at once in a new message. It then keeps its *places*, which are its share of
-    the concurrency limits. The new message gets this lane, so that it is not behind the calls that wait for a place.
+    A durable task may end a run and go on at once in a new message. It then keeps its *permits*, which are its share of
+    the concurrency limits. The new message gets this lane, so that it is not behind the calls that wait for a permit.
     """
     return _prefix(LIMIT, (task,)) + _KEPT
 

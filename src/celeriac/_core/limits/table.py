@@ -1,15 +1,15 @@
 """Cluster-wide limits in the state store, as workers and operators share them.
 
 A *bucket* is the stored state of one limit or, if the limit applies to each key (such as a tenant), of one key. Keys
-are stored as hashes, called *digests*. A *place* is the share of a concurrency limit that one run takes. It normally
-belongs to a node, but a durable task can keep its places between two runs, and is then their *holder*. An *override*
+are stored as hashes, called *digests*. A *permit* is the share of a concurrency limit that one run takes. It normally
+belongs to a node, but a durable task can keep its permits between two runs, and is then their *holder*. An *override*
 is a change that an operator has made to a limit, for all its keys or for one.
 
 | Key | Value |
 |---|---|
 | ``limit:bucket:NAME:DIGEST`` | The `BucketRecord` of a limit, or of one of its keys. |
-| ``limit:node:ID`` | Exists while the node's lease lasts. Its places count only that long. |
-| ``limit:node:task:DIGEST`` | The same for a durable task that has kept its places. The value is a `KeptPermits`. |
+| ``limit:node:ID`` | Exists while the node's lease lasts. Its permits count only that long. |
+| ``limit:node:task:DIGEST`` | The same for a durable task that has kept its permits. The value is a `KeptPermits`. |
 | ``limit:overrides:SHARD:NAME`` | The overrides by digest. The shard is the digest's first two digits. |
 | ``limit:overrides::NAME`` | The override for all keys of the limit, under the empty digest. |
 | ``limit:changes`` | The latest buckets whose override changed or whose next start moved up. Waiting nodes read it. |
@@ -107,7 +107,7 @@ class StoredBucket(Struct, frozen=True):
     data: bytes | None
     """The stored form of the record, which a write must find unchanged."""
     kept: tuple[KeptPermits, ...] = ()
-    """The leases of the durable tasks that have kept a place in it. `read_buckets` does not read them."""
+    """The leases of the durable tasks that have kept a permit in it. `read_buckets` does not read them."""
 
 
 def shown_key(limit: SharedLimit, key: Key) -> str:
@@ -165,13 +165,13 @@ class LimitTable:
         return buckets
 
     def observe_buckets(self, wanted: Sequence[tuple[SharedLimit, str]]) -> list[StoredBucket]:
-        """Like `read_buckets`, but without the places of dead nodes. The result must not be written."""
+        """Like `read_buckets`, but without the permits of dead nodes. The result must not be written."""
         buckets = self.read_buckets(wanted) if wanted else []
         live = self.live_nodes({node for bucket in buckets for node in bucket.record.running})
         observed: list[StoredBucket] = []
         for bucket in buckets:
             running = {node: count for node, count in bucket.record.running.items() if node in live}
-            kept = tuple(places for node in running if (places := live[node]) is not None)
+            kept = tuple(permits for node in running if (permits := live[node]) is not None)
             observed.append(replace(bucket, record=replace(bucket.record, running=running), kept=kept))
         return observed
 
@@ -238,11 +238,11 @@ class LimitTable:
         return had_lease
 
     def end_lease(self, node: str) -> None:
-        """End a node's lease, which frees all its places."""
+        """End a node's lease, which frees all its permits."""
         self._kv.delete_many([_lease_key(node)])
 
     def live_nodes(self, nodes: Iterable[str]) -> dict[str, KeptPermits | None]:
-        """Return those nodes and holders that have a lease, each holder with its places."""
+        """Return those nodes and holders that have a lease, each holder with its permits."""
         names = list(nodes)
         leases = self._kv.get_many([_lease_key(node) for node in names]) if names else ()
         return {
@@ -251,16 +251,17 @@ class LimitTable:
             if lease
         }
 
-    # Kept places
+    # Kept permits
 
-    def keep_permits(self, holder: str, places: KeptPermits, *, is_new: bool) -> None:
-        """Write a holder's lease for `KEPT_S`. With `is_new`, also enter the holder in the buckets of `places`.
+    def keep_permits(self, holder: str, permits: KeptPermits, *, is_new: bool) -> None:
+        """Write a holder's lease for `KEPT_S`. With `is_new`, also enter the holder in the buckets of `permits`.
 
-        That does not check the limits. The calling node must therefore still have these places, and release them later.
+        That does not check the limits. The calling node must therefore still have these permits, and release them
+        later.
         """
-        self._kv.set(_lease_key(holder), _encode(places), KEPT_S)  # first, because a place without a lease is removed
+        self._kv.set(_lease_key(holder), _encode(permits), KEPT_S)  # first, because a permit without a lease is removed
         if is_new:
-            self._set_permits(holder, places.buckets, count=1)
+            self._set_permits(holder, permits.buckets, count=1)
 
     def renew_permits(self, holder: str, lane: str, due_at: float) -> tuple[str, ...]:
         """Renew a holder's lease with these fields of `KeptPermits`. Return the ids of its buckets, if it has any."""
@@ -268,27 +269,27 @@ class LimitTable:
         if lease is None:
             return ()
 
-        places = _decode_permits(lease)
-        records = self._kv.get_many([_bucket_key(name) for name in places.buckets])
+        permits = _decode_permits(lease)
+        records = self._kv.get_many([_bucket_key(name) for name in permits.buckets])
         if not all(holder in _decode_record(data).running for data in records):  # a write of them was cut short
             self.free_permits([holder])
             return ()
 
         # A conflict means that another message of the task has just renewed or freed them.
-        renewed = replace(places, lane=lane, due_at=due_at)
+        renewed = replace(permits, lane=lane, due_at=due_at)
         self._kv.compare_and_set(_lease_key(holder), lease, _encode(renewed), KEPT_S)
-        return places.buckets
+        return permits.buckets
 
     def free_permits(self, holders: Iterable[str], only_of: str | None = None) -> None:
-        """Free the places that these holders have.
+        """Free the permits that these holders have.
 
-        `only_of` identifies one message of a durable task. With it, places are freed only if they were kept because the
-        run of that message was interrupted (`KeptPermits.interrupted`).
+        `only_of` identifies one message of a durable task. With it, permits are freed only if they were kept because
+        the run of that message was interrupted (`KeptPermits.interrupted`).
         """
-        for holder, places in self.live_nodes(holders).items():
-            if places is not None and only_of in (None, places.interrupted):
+        for holder, permits in self.live_nodes(holders).items():
+            if permits is not None and only_of in (None, permits.interrupted):
                 self.end_lease(holder)
-                self._set_permits(holder, places.buckets, count=0)
+                self._set_permits(holder, permits.buckets, count=0)
 
     def _set_permits(self, holder: str, buckets: Iterable[str], count: int) -> None:
         change = partial(with_permits, node=holder, count=count)

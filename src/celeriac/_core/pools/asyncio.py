@@ -1,7 +1,8 @@
 """The host of the asyncio pool: one event loop on the main thread runs N coroutine tasks concurrently.
 
 Plain functions run on threads of the same child, so that they do not block the loop. A separate thread reads control
-frames, so that they are handled even while a coroutine blocks the loop. It also reports such a coroutine (`loop_watch.py`).
+frames, so that they are handled even while a coroutine blocks the loop. It also reports such a coroutine
+(`loop_watch.py`).
 
 A *host* is the main loop of a child. It receives *jobs* (claimed messages) from the node and sends their outcomes back.
 *Control frames* are the node's requests to return queued jobs, to interrupt a job, to resize or to exit. The *slot
@@ -28,7 +29,7 @@ from contextlib import AbstractContextManager
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
-from celeriac._core.execution.coroutine_interrupts import InterruptibleCoroutine, is_between_steps
+from celeriac._core.execution.coroutine_interrupts import InterruptibleCoroutine, is_between_slices
 from celeriac._core.execution.subtasks import track_subtasks
 from celeriac._core.execution.thread_calls import renew_asgiref_executor, track_thread_calls
 from celeriac._core.model.message import Record
@@ -288,7 +289,7 @@ class AsyncioHost:
 
         task = asyncio.current_task(self._loop)
         # In the code that resumes a coroutine, an exception would miss it. The control thread then signals again.
-        if task is None or is_between_steps(frame):
+        if task is None or is_between_slices(frame):
             return
 
         for pending in self._interrupts:
@@ -298,7 +299,7 @@ class AsyncioHost:
                 continue
             if loop_slot.runner.accept_interrupt(pending.error):
                 pending.is_done = True
-                # In a critical section, the thread's guard keeps the error and raises it when the section ends.
+                # In a critical section, the thread's shield keeps the error and raises it when the section ends.
                 shield = shields.mine
                 if not shield.inside:
                     raise pending.error
@@ -348,7 +349,7 @@ class AsyncioHost:
     def _begin_locked(self) -> None:
         """Create an asyncio task for each queued job that has a free slot.
 
-        A task takes its job only in its first step, so the job can be recalled while another one blocks the loop.
+        A task takes its job only in its first slice, so the job can be recalled while another one blocks the loop.
         """
         registry = self._registry
         free_slots = min(len(self._waiting), registry.slots - registry.busy) - self._starting

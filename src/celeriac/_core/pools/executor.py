@@ -5,7 +5,7 @@ and wakes threads for them. A thread that has finished a job takes the next one 
 for short jobs. Threads are therefore woken in *waves* that double in size, and only while jobs are starting slowly.
 
 Each thread is one *slot*, and has a record in the *slot table*, the shared memory from which the node learns what is
-running. It also has a *guard*, through which another thread raises an exception in it to interrupt its job. The guard
+running. It also has a *shield*, through which another thread raises an exception in it to interrupt its job. The shield
 defers that exception while the thread is in a critical section.
 
 Methods named ``..._locked`` require the lock of the child's `SlotRegistry`.
@@ -80,7 +80,7 @@ class JobRunner(Protocol):
 MakeRunner = Callable[[Shield, Callable[[], AbstractContextManager[None]]], JobRunner]
 """Creates a runner, and is called on the runner's thread.
 
-Its arguments are the thread's guard, and a function that returns the context manager which a job enters while it waits
+Its arguments are the thread's shield, and a function that returns the context manager which a job enters while it waits
 for the results of other tasks (`Run.waiting`).
 """
 
@@ -127,7 +127,7 @@ class ThreadExecutor:
 
     def __init__(self, channel: NodeChannel, registry: SlotRegistry, make_runner: MakeRunner, threads_max: int) -> None:
         self.make_shield: Callable[[], ThreadShield] = ThreadShield
-        """Creates the guard of a slot, on the slot's thread."""
+        """Creates the shield of a slot, on the slot's thread."""
         self.isolate: Callable[[Performer, JobFrame], JobResult] = _in_new_context
         """Performs a job so that it does not see the local state of an earlier one. Called on a slot's thread."""
         self.waiting: deque[JobFrame] = deque()
@@ -360,7 +360,7 @@ def perform_elsewhere(start: Callable[[Callable[..., None]], None], perform: Cal
     results: list[JobResult | BaseException] = []
 
     def target(*_args: object) -> None:
-        # Interrupts are sent to the slot's guard. This thread or greenlet takes it over, so that they reach the task.
+        # Interrupts are sent to the slot's shield. This thread or greenlet takes it over, so that they reach the task.
         previous_shield = shields.mine
         shields.mine = shield
         if isinstance(shield, ThreadShield):

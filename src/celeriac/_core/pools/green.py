@@ -7,8 +7,8 @@ A *host* is the main loop of a child. The *hub* is the greenlet in which gevent 
 the other greenlets. A task that never waits blocks the hub, and with it all other greenlets. That includes the *control
 greenlet*, which reads the node's requests, such as that to interrupt a job.
 
-Each job has a *guard*, through which an interrupt is raised in it. While the job is `inside` a critical section, the
-guard keeps the exception until the section ends. ``shields.mine`` is the guard of the current thread or greenlet.
+Each job has a *shield*, through which an interrupt is raised in it. While the job is `inside` a critical section, the
+shield keeps the exception until the section ends. ``shields.mine`` is the shield of the current thread or greenlet.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ CallSoon = Callable[[Callable[[], None]], object]
 
 
 class GreenShield(ThreadShield):
-    """The interrupt guard of a greenlet. The exception is raised where the greenlet waits."""
+    """The shield of a greenlet. The exception is raised where the greenlet waits."""
 
     __slots__ = ("_call_soon", "greenlet")
 
@@ -60,7 +60,7 @@ class GreenShield(ThreadShield):
         self.greenlet = getcurrent()
 
     def adopt(self) -> None:
-        """Guard the calling greenlet from now on."""
+        """Shield the calling greenlet from now on."""
         self.greenlet = getcurrent()
 
     def suspended_frame(self) -> FrameType | None:
@@ -95,22 +95,22 @@ class GreenShield(ThreadShield):
 
 
 class _GreenShields(Shields):
-    """A `Shields` with one guard per greenlet.
+    """A `Shields` with one shield per greenlet.
 
     `Shields` is a `threading.local`. If it was defined before the standard library was patched, it is local to real
-    threads, and all greenlets would share one guard. `GreenHost` then gives the existing `shield` this class.
+    threads, and all greenlets would share one shield. `GreenHost` then gives the existing `shield` this class.
     """
 
     @property
     def mine(self) -> Shield:
-        """The guard of the current greenlet."""
+        """The shield of the current greenlet."""
         attributes = getcurrent().__dict__
-        shield: Shield = attributes.get("celeriac_guard") or attributes.setdefault("celeriac_guard", Shield())
+        shield: Shield = attributes.get("celeriac_shield") or attributes.setdefault("celeriac_shield", Shield())
         return shield
 
     @mine.setter
     def mine(self, shield: Shield) -> None:
-        getcurrent().__dict__["celeriac_guard"] = shield
+        getcurrent().__dict__["celeriac_shield"] = shield
 
 
 class _GreenChannel(NodeChannel):

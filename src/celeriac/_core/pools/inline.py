@@ -75,9 +75,9 @@ class InlineSelector(selectors.DefaultSelector):
         self.child_end.peer = self.node_end
 
         self._wake = wake
-        self._turns: Iterator[bool] = iter(())
-        self._turn_lock = threading.Lock()
-        self._turn_lock.acquire()  # no thread may take a turn until `drive` has set `_turns` and released this
+        self._iterations: Iterator[bool] = iter(())
+        self._loop_lock = threading.Lock()
+        self._loop_lock.acquire()  # no thread may run the loop until `drive` has set `_iterations` and released this
         self._variables = contextvars.Context()
         """Keeps the context variables that tasks set away from the node."""
 
@@ -86,7 +86,7 @@ class InlineSelector(selectors.DefaultSelector):
         self._has_skipped = False
         """Whether the last `select` returned the child's data without looking at the other descriptors."""
         self._is_running = True
-        """Whether the node's loop has further turns."""
+        """Whether the node's loop has further iterations."""
         self._is_selecting = False
         """Whether a thread may be blocked in `select`, and so has to be woken for data in memory."""
         self._is_child_readable = False
@@ -100,7 +100,7 @@ class InlineSelector(selectors.DefaultSelector):
         may_skip = self.is_child_waiting and not self._has_skipped
         if may_skip and self._child_key is not None and self.node_end.unread:
             # A caller may be waiting for the outcome that the child has sent, so it is returned without a system call.
-            # The next turn must not skip that call too, or the other descriptors might never be read.
+            # The next iteration must not skip that call too, or the other descriptors might never be read.
             self._has_skipped = True
             return [(self._child_key, selectors.EVENT_READ)]
 
@@ -118,49 +118,49 @@ class InlineSelector(selectors.DefaultSelector):
                 ready.insert(0, (self._child_key, selectors.EVENT_READ))
         return ready
 
-    def drive(self, turns: Iterator[bool]) -> None:
-        """On the node's thread, take the turns that the child does not, until there are no more.
+    def drive(self, iterations: Iterator[bool]) -> None:
+        """On the node's thread, run the iterations that the child does not, until there are no more.
 
-        Whichever thread holds `_turn_lock` runs the node's loop. The node's thread looks every `_BUSY_S` whether the
+        Whichever thread holds `_loop_lock` runs the node's loop. The node's thread looks every `_BUSY_S` whether the
         child has been busy for that long, and then runs the loop until the child waits again. After `_REST_S` without
         a new job, it sleeps on `_has_recent_job` instead.
         """
-        self._turns = turns
-        self._turn_lock.release()
+        self._iterations = iterations
+        self._loop_lock.release()
         while self._is_running:
             elapsed_s = time.monotonic() - self._busy_since
             is_job_slow = elapsed_s > _BUSY_S and not self.is_child_waiting
-            if is_job_slow and self._turn_lock.acquire(blocking=False):
-                self._take_turns(until=lambda: self.is_child_waiting)
+            if is_job_slow and self._loop_lock.acquire(blocking=False):
+                self._run_iterations(until=lambda: self.is_child_waiting)
             elif elapsed_s > _REST_S and self._has_recent_job.is_set():
                 self._has_recent_job.clear()  # and look again, because a job may have just begun
             elif self._has_recent_job.wait(_REST_S):
                 time.sleep(_BUSY_S)
 
     def wait_for_jobs(self, _timeout_ms: int | None) -> None:
-        """On the child's thread, take turns until its end of the socket is readable."""
+        """On the child's thread, run iterations until its end of the socket is readable."""
         self.is_child_waiting = True
-        if not self._turn_lock.acquire(blocking=False):
-            # The node's thread has the lock, and releases it after its current turn. The wait needs no timeout, because
-            # the thread that renews leases ends the process if a turn is stuck.
+        if not self._loop_lock.acquire(blocking=False):
+            # The node's thread has the lock, and releases it after its current iteration. The wait needs no timeout,
+            # because the thread that renews leases ends the process if an iteration is stuck.
             self._wake()
-            self._turn_lock.acquire()
-        self._take_turns(until=lambda: self._is_child_readable)
+            self._loop_lock.acquire()
+        self._run_iterations(until=lambda: self._is_child_readable)
         self._is_child_readable = False
         self._busy_since = time.monotonic()
         self.is_child_waiting = False
         if not self._has_recent_job.is_set():
             self._has_recent_job.set()
 
-    def _take_turns(self, until: Callable[[], bool]) -> None:
-        """Take turns until `until` returns True, and then release `_turn_lock`, which the caller has acquired."""
+    def _run_iterations(self, until: Callable[[], bool]) -> None:
+        """Run iterations until `until` returns True, and then release `_loop_lock`, which the caller has acquired."""
         try:
             while self._is_running and not until():
-                self._is_running = self._variables.run(next, self._turns, False)
+                self._is_running = self._variables.run(next, self._iterations, False)
         except BaseException as exc:  # noqa: BLE001 - neither thread can continue a node that has failed
             log_fatal_error(exc)
             exit_now(EXIT_SOFTWARE)
-        self._turn_lock.release()
+        self._loop_lock.release()
 
     def _on_child_readable(self) -> None:
         self._is_child_readable = True

@@ -177,7 +177,8 @@ class InspectedChild:
         """Ask for the stack of a job, and wait up to about three seconds. Call it on one thread only.
 
         Returns:
-            The stack, or the output of `faulthandler` if the GIL is held, or None if the child has answered neither way.
+            The stack, or the output of `faulthandler` if the GIL is held, or None if the child has answered neither
+            way.
         """
         try:
             self._receive(0.0)  # late answers

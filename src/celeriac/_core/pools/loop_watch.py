@@ -1,8 +1,8 @@
 """Detection of a coroutine task that blocks the event loop, and with it all other tasks of its child.
 
-Timing every step would slow all coroutines down, miss their subtasks, and say nothing about a call that never returns.
-Instead, the control thread schedules a callback on the loop, the *probe*, and takes a sample a few times a second.
-While the probe has not run, each sample counts against the task that occupies the loop at that moment.
+Timing every slice of a coroutine would slow all coroutines down, miss their subtasks, and say nothing about a call that
+never returns. Instead, the control thread schedules a callback on the loop, the *probe*, and takes a sample a few times
+a second. While the probe has not run, each sample counts against the task that occupies the loop at that moment.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ from concurrent.futures import Future
 
 from msgspec.structs import replace
 
-from celeriac._core.engine.deferral import skipped_counts
 from celeriac._core.engine.events import Now
+from celeriac._core.engine.search import skipped_counts
 from celeriac._core.engine.state import EngineState
 from celeriac._core.model.message import Delivery, Receipt
 from celeriac._core.model.ports import Backend, Broker, Clock

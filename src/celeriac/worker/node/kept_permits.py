@@ -42,7 +42,7 @@ def carry_out(table: LimitTable, effect: KeptPermitsEffect) -> list[KeptPermitsF
     if isinstance(effect, FreeKeptPermits):
         table.free_permits([effect.holder], effect.only_of)
     else:
-        table.keep_permits(effect.holder, effect.places, is_new=effect.is_new)
+        table.keep_permits(effect.holder, effect.permits, is_new=effect.is_new)
     return []
 
 

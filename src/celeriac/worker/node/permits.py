@@ -247,7 +247,7 @@ class PermitStore:
 
     def return_tokens(self, effect: ReturnTokens) -> None:
         """Give unused turns back. All nodes that wait for them, including this one, learn of it through `read_changes`."""
-        for turn in effect.turns:
+        for turn in effect.tokens:
             change = partial(rules.without_token, turn=turn)
             self._table.adjust_bucket(turn.limit, turn.digest, change, self._clock.wall())
 

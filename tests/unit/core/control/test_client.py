@@ -188,8 +188,8 @@ def test_concurrent_requesters_each_get_their_own_replies(bus: SqliteBus, node: 
     wrong: list[Any] = []
 
     def asker(number: int) -> None:
-        for turn in range(20):
-            n = number * 100 + turn
+        for index in range(20):
+            n = number * 100 + index
             replies = ask(bus, Request("ping", {"n": n}), LONG_S).replies
             if [reply.answer for reply in replies] != [n, n]:
                 wrong.append((n, replies))

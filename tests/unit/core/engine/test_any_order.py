@@ -1,4 +1,4 @@
-"""Whatever comes, in whatever order: every claim is in one place, is settled at most once, and time limits the wait."""
+"""Whatever comes, in whatever order: every claim is in one location, is settled at most once, and time limits the wait."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ happenings = st.one_of(
 )
 
 
-def places(state):
-    """How many places hold each claim."""
+def locations(state):
+    """How many locations hold each claim."""
     held = Counter(flight.arrival.delivery.receipt for flight in state.backlog)
     for child in state.children.values():
         held.update(flight.arrival.delivery.receipt for flight in child.in_flight.values())
@@ -62,7 +62,7 @@ def places(state):
 @pytest.mark.slow
 @settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(happenings, max_size=60), st.sampled_from([None, 0, 2]), st.booleans())
-def test_every_claim_is_in_one_place_and_settled_once(driver, history, multiplier, has_lanes):
+def test_every_claim_is_in_one_location_and_settled_once(driver, history, multiplier, has_lanes):
     node = driver(children=2, slots=2, prefetch_multiplier=multiplier)
     node.state.limits.has_lanes = has_lanes
     settled: Counter[Receipt] = Counter()
@@ -82,8 +82,8 @@ def test_every_claim_is_in_one_place_and_settled_once(driver, history, multiplie
                 lost.update(happening.stale)
             node.handle_events(happening)
         settled.update(item.receipt for item in node.items() if item.receipt is not None)
-        held = places(node.state)
-        assert not held or max(held.values()) == 1, "one place"
+        held = locations(node.state)
+        assert not held or max(held.values()) == 1, "one location"
         assert not settled or max(settled.values()) == 1, "settled once"
         missing = delivered - settled.keys() - held.keys() - lost
         assert not missing, "neither held, settled nor lost"

@@ -276,7 +276,7 @@ def test_unstarted_jobs_of_a_retiring_child_are_recalled(driver):
     assert recall.seqs == tuple(job.seq for job in jobs[1:])
 
 
-def test_all_jobs_are_released_when_no_child_is_left(driver):
+def test_all_jobs_are_requeued_when_no_child_is_left(driver):
     node, jobs = pinned(driver)
     node.handle_events(ResizeRequested(0))
     node.handle_events(JobsReturned(1, tuple(job.seq for job in jobs)))
@@ -299,14 +299,14 @@ def test_a_stop_withdraws_the_demand_and_recalls_unstarted_jobs(driver):
     assert [item.verdict for item in node.items()] == [Requeue(), Requeue()]
 
 
-def test_messages_delivered_during_shutdown_are_released_at_once(node):
+def test_messages_delivered_during_shutdown_are_requeued_at_once(node):
     node.handle_events(StopRequested(10.0))
     node.handle_events(Delivered((node.arrival(), node.arrival("once"))))
     assert [item.verdict for item in node.items()] == [Requeue(), Requeue()]
     assert not node.jobs()
 
 
-def test_backlog_jobs_are_released_at_once_on_shutdown(driver):
+def test_backlog_jobs_are_requeued_at_once_on_shutdown(driver):
     node = driver()
     node.up()
     node.deliver("late", "late")
@@ -431,7 +431,7 @@ def test_after_the_exit_late_deliveries_go_back(node):
     assert len(node.of(Settle)) == 1
 
 
-def test_the_settlements_of_the_last_step_come_before_the_exit(node):
+def test_the_settlements_of_the_last_pass_come_before_the_exit(node):
     (job,) = node.deliver("late")
     node.started(job)
     node.handle_events(StopRequested(0.0))
@@ -494,7 +494,7 @@ def test_a_child_that_dies_while_starting_during_shutdown_is_not_logged_as_an_er
     assert [note.level for note in node.of(LogMessage)] == ["debug"]
 
 
-def test_an_overdue_backlog_job_is_released_with_the_newer_ones_that_would_overtake_it(driver):
+def test_an_overdue_backlog_job_is_requeued_with_the_newer_ones_that_would_overtake_it(driver):
     node = driver()
     node.up()
     node.deliver("late", "late")

@@ -202,7 +202,7 @@ def test_the_end_of_a_linked_message_that_never_ran_is_finalized_in_a_child(node
     assert node.item().records
 
 
-def test_a_linked_failure_path_that_asks_for_a_release_is_released_without_a_final_state(node):
+def test_a_linked_failure_path_that_asks_for_a_requeue_is_requeued_without_a_final_state(node):
     (conclusion,) = node.deliver("late", linked=True, cancelled=True)
     node.handle_events(JobFinished(1, conclusion.seq, "REJECTED", Requeue(5.0), 0.0))
     assert (node.item().verdict, node.item().final) == (Requeue(5.0), None)
@@ -243,7 +243,7 @@ def test_a_linked_failure_path_waits_for_a_child_without_a_time_limit(driver):
     assert node.jobs(2)[0].final_state.error == "WorkerLostError"
 
 
-def test_a_cancelled_linked_message_is_released_if_no_child_is_free_soon(driver):
+def test_a_cancelled_linked_message_is_requeued_if_no_child_is_free_soon(driver):
     node = driver()
     node.up()
     (job,) = node.deliver("late")
@@ -253,7 +253,7 @@ def test_a_cancelled_linked_message_is_released_if_no_child_is_free_soon(driver)
     assert node.item().verdict == Requeue()
 
 
-def test_a_linked_job_that_crashes_during_shutdown_is_released_with_its_crash(driver):
+def test_a_linked_job_that_crashes_during_shutdown_is_requeued_with_its_crash(driver):
     node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
@@ -263,7 +263,7 @@ def test_a_linked_job_that_crashes_during_shutdown_is_released_with_its_crash(dr
     assert node.item().final is None
 
 
-def test_a_crashed_linked_job_is_released_when_the_pool_has_no_children(driver):
+def test_a_crashed_linked_job_is_requeued_when_the_pool_has_no_children(driver):
     node = driver()
     node.up()
     (job,) = node.deliver("late", crashes=2, linked=True)
@@ -290,7 +290,7 @@ def test_a_linked_failure_path_that_keeps_killing_children_is_skipped_after_some
     assert item.final.error == "WorkerLostError"
 
 
-def test_a_linked_message_delivered_during_shutdown_is_released(node):
+def test_a_linked_message_delivered_during_shutdown_is_requeued(node):
     node.handle_events(StopRequested(None))
     node.handle_events(Delivered((node.arrival("late", linked=True, cancelled=True),)))
     assert node.item().verdict == Requeue()

@@ -160,7 +160,7 @@ def test_recalled_jobs_go_to_idle_slots_of_other_children_at_once(driver):
     assert [job.seq for job in node.jobs(2)] == [jobs[1].seq]
 
 
-def test_recalled_jobs_without_a_slot_are_released_in_time_without_a_crash(driver):
+def test_recalled_jobs_without_a_slot_are_requeued_in_time_without_a_crash(driver):
     node = driver()
     node.up()
     jobs = reserve(node, 0.01)
@@ -187,7 +187,7 @@ def test_recalled_jobs_stay_on_the_node_with_a_pinned_prefetch(driver):
     assert [job.seq for job in node.jobs()] == [job.seq for job in jobs[1:]]
 
 
-def test_surplus_deliveries_are_run_or_released(driver):
+def test_surplus_deliveries_are_run_or_requeued(driver):
     node = driver()
     node.up()
     (first,) = node.deliver("late", "late", "late")

@@ -174,7 +174,7 @@ def test_each_key_has_its_own_limit(make):
     assert [job.arrival.head.id for job in node.deliver(*["keyed"] * 4)] == ["id1", "id2"]
 
 
-def test_expired_revoked_and_lost_jobs_use_no_turn(make):
+def test_expired_revoked_and_lost_jobs_use_no_token(make):
     node = make(children=2)
     node.deliver("2/s")
     node.deliver("2/s", expires_at=node.now().wall + 0.1)
@@ -186,7 +186,7 @@ def test_expired_revoked_and_lost_jobs_use_no_turn(make):
     assert node.item().verdict == Requeue()
 
 
-def test_an_at_most_once_job_is_acknowledged_only_when_its_turn_has_come(make):
+def test_an_at_most_once_job_is_acknowledged_only_when_its_token_has_come(make):
     node = make(children=2)
     node.deliver("once", "once")
     node.handle_events(Confirmed((node.item().receipt,), ()))
@@ -286,7 +286,7 @@ def test_a_distant_state_store_does_not_pass_for_a_slow_rate(make):
     assert [request.count for request in node.of(RequestPermits)] == [100]
 
 
-def test_a_node_requests_the_turns_until_the_next_answer_of_a_distant_state_store(make):
+def test_a_node_requests_the_tokens_until_the_next_answer_of_a_distant_state_store(make):
     node = make()
     node.deliver("global")
     node.t += 1.0
@@ -357,7 +357,7 @@ def test_the_interval_after_a_prefetched_call_counts_from_its_start(tenants):
     assert len(node.jobs()) == 1
 
 
-def test_a_prefetched_call_that_does_not_start_uses_no_turn(tenants):
+def test_a_prefetched_call_that_does_not_start_uses_no_token(tenants):
     node = tenants
     node.state.limits.keys_of = lambda _message, _limits: {"user": key_of("ann", b"")}
     other, first = (*node.deliver("late"), *node.deliver("keyed"))

@@ -18,7 +18,7 @@ ASYNCIO = PoolPolicy("asyncio", 1, 100, kills=False)
 
 
 class Surroundings:
-    """A queue in which a released message keeps its place, and a child with one slot."""
+    """A queue in which a requeued message keeps its position, and a child with one slot."""
 
     def __init__(self, node):
         self.node = node
@@ -30,7 +30,7 @@ class Surroundings:
         self.events = []
         self.started = []
 
-    def step_node(self, *events):
+    def run_pass(self, *events):
         self.node.handle_events(*events)
         self.waiting += self.node.jobs()
         self.recalls += self.node.of(RecallJobs)
@@ -38,14 +38,14 @@ class Surroundings:
         self.queue.sort()
 
     def read_child(self):
-        self.step_node(*self.events, Tick())
+        self.run_pass(*self.events, Tick())
         self.events.clear()
 
     def claim(self):
         keys = self.queue[: self.node.state.asked]
         del self.queue[: len(keys)]
         if keys:
-            self.step_node(Delivered(tuple(self.arrivals[key] for key in keys)))
+            self.run_pass(Delivered(tuple(self.arrivals[key] for key in keys)))
 
     def run_job(self):
         if self.waiting:
@@ -68,7 +68,7 @@ class Surroundings:
 @pytest.mark.slow
 @pytest.mark.parametrize("prefetch_multiplier", [None, 4])
 @pytest.mark.parametrize("pools", [(PREFORK,), (PREFORK, ASYNCIO)], ids=["one pool", "two pools"])
-def test_no_job_overtakes_one_that_is_recalled_or_released(driver, pools, prefetch_multiplier):
+def test_no_job_overtakes_one_that_is_recalled_or_requeued(driver, pools, prefetch_multiplier):
     for seed in range(20):
         generator = random.Random(seed)
         node = driver(pools=pools, prefetch_multiplier=prefetch_multiplier)

@@ -62,7 +62,7 @@ def test_only_a_call_that_waits_for_an_equal_one_needs_no_permit(driver, is_uniq
 
 
 @pytest.mark.parametrize(("revoked_count", "releases"), [(0, []), (1, [1]), (3, [3])])
-def test_the_places_of_jobs_that_were_revoked_during_the_request_are_released(driver, revoked_count, releases):
+def test_the_permits_of_jobs_that_were_revoked_during_the_request_are_released(driver, revoked_count, releases):
     engine = driver(slots=10)
     register(engine, LIMITED)
     engine.up(slots=10)

@@ -49,7 +49,7 @@ def fill_prefork(node, count=2):
     return jobs
 
 
-def released(node):
+def requeued(node):
     return [item.verdict for item in node.items() if isinstance(item.verdict, Requeue)]
 
 
@@ -105,12 +105,12 @@ def test_a_pool_on_demand_is_started_by_the_first_task_that_wants_it_and_stays(s
     assert sleeping.of(SpawnChild)
 
 
-def test_a_job_that_started_a_pool_is_released_if_no_child_is_ready_in_time(sleeping):
+def test_a_job_that_started_a_pool_is_requeued_if_no_child_is_ready_in_time(sleeping):
     sleeping.deliver("await")
     sleeping.tick(0.9)
     assert not sleeping.items()
     sleeping.tick(0.2)
-    assert released(sleeping) == [Requeue()]
+    assert requeued(sleeping) == [Requeue()]
 
 
 def test_messages_are_requested_for_an_unstarted_pool_although_the_others_are_full(sleeping):
@@ -125,7 +125,7 @@ def test_a_stopping_node_does_not_start_a_pool(sleeping):
     sleeping.handle_events(StopRequested(10.0))
     sleeping.handle_events(Delivered((sleeping.arrival("await"),)))
     assert not sleeping.of(SpawnChild)
-    assert released(sleeping) == [Requeue()]
+    assert requeued(sleeping) == [Requeue()]
 
 
 def test_resizing_an_unstarted_pool_does_not_start_it(sleeping):
@@ -171,26 +171,26 @@ def test_no_messages_are_requested_before_a_child_is_ready(driver):
     assert node.asked() is None
 
 
-def test_demand_is_bounded_by_the_deferral_budget_and_the_capacity_of_the_fullest_pool(driver):
-    node = driver(pools=(PoolPolicy("prefork"), PoolPolicy("asyncio", 1, 500, kills=False)), deferrals_per_s_max=100)
+def test_demand_is_bounded_by_the_search_budget_and_the_capacity_of_the_fullest_pool(driver):
+    node = driver(pools=(PoolPolicy("prefork"), PoolPolicy("asyncio", 1, 500, kills=False)), set_aside_per_s_max=100)
     node.up(1)
     node.up(2, slots=500)
     assert node.state.asked == 1 + 50, "half a second's budget"
 
 
-def test_jobs_for_a_full_pool_are_released_while_other_pools_get_their_work(node):
+def test_jobs_for_a_full_pool_are_requeued_while_other_pools_get_their_work(node):
     fill_prefork(node)
     node.deliver("late", "await", "late")
     assert len(node.jobs(3)) == 1
     while not node.items():
         node.tick_when_due()
     assert [item.receipt.key for item in node.items()] == [3, 5]
-    assert set(released(node)) == {Requeue()}, "in its place, where others find it at once"
+    assert set(requeued(node)) == {Requeue()}, "in its position, where others find it at once"
     assert node.t < 1000.1, "it was not kept for long"
 
 
-def test_the_node_claims_past_a_full_pool_again_when_its_deferral_budget_has_refilled(driver):
-    node = driver(pools=BOTH, deferrals_per_s_max=40)
+def test_the_node_claims_past_a_full_pool_again_when_its_search_budget_has_refilled(driver):
+    node = driver(pools=BOTH, set_aside_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
     fill_prefork(node)
@@ -219,14 +219,14 @@ def test_the_node_pauses_claiming_after_it_defers_a_job(node):
     assert node.t - at == pytest.approx(0.2, abs=0.01)
 
 
-def test_jobs_behind_a_deferred_job_are_released_with_it_and_not_reclaimed_at_once(node):
+def test_jobs_behind_a_job_that_is_set_aside_are_requeued_with_it_and_not_reclaimed_at_once(node):
     fill_prefork(node)
     node.deliver("late")
     node.tick(0.01)
     node.deliver("late")
     while not node.items():
         node.tick_when_due()
-    assert released(node) == [Requeue(), Requeue()]
+    assert requeued(node) == [Requeue(), Requeue()]
     assert node.state.asked == 0
     at = node.t
     while not node.state.asked:
@@ -235,7 +235,7 @@ def test_jobs_behind_a_deferred_job_are_released_with_it_and_not_reclaimed_at_on
 
 
 def test_the_pause_after_deferring_is_at_most_a_second(driver):
-    node = driver(pools=BOTH, deferrals_per_s_max=40)
+    node = driver(pools=BOTH, set_aside_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
     fill_prefork(node)
@@ -248,7 +248,7 @@ def test_the_pause_after_deferring_is_at_most_a_second(driver):
     assert node.t - at < 1.1
 
 
-def test_the_node_claims_past_a_full_pool_while_the_deferral_budget_lasts(node):
+def test_the_node_claims_past_a_full_pool_while_the_search_budget_lasts(node):
     fill_prefork(node)
     asked = []
     while node.state.asked:
@@ -259,7 +259,7 @@ def test_the_node_claims_past_a_full_pool_while_the_deferral_budget_lasts(node):
 
 @pytest.mark.parametrize(("refilled", "searches"), [(20, False), (1, True)])
 def test_a_node_searches_only_past_a_pool_that_takes_messages_slowly(driver, refilled, searches):
-    node = driver(pools=BOTH, deferrals_per_s_max=200)
+    node = driver(pools=BOTH, set_aside_per_s_max=200)
     node.up(1, 2)
     node.up(3, slots=20)
     running, asked = [*node.deliver(*["await"] * 20)], []
@@ -273,7 +273,7 @@ def test_a_node_searches_only_past_a_pool_that_takes_messages_slowly(driver, ref
 
 
 def test_a_node_that_waits_for_its_budget_does_not_wake_for_it_once_it_stops(driver):
-    node = driver(pools=BOTH, deferrals_per_s_max=40)
+    node = driver(pools=BOTH, set_aside_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
     fill_prefork(node)
@@ -287,7 +287,7 @@ def test_a_node_that_waits_for_its_budget_does_not_wake_for_it_once_it_stops(dri
 
 
 def test_messages_are_requested_at_once_when_the_full_pool_has_capacity_again(driver):
-    node = driver(pools=BOTH, deferrals_per_s_max=40)
+    node = driver(pools=BOTH, set_aside_per_s_max=40)
     node.up(1, 2)
     node.up(3, slots=20)
     one, _ = fill_prefork(node)
@@ -306,16 +306,16 @@ def test_jobs_beyond_a_pinned_prefetch_are_deferred_too(driver):
     node.deliver("late")
     while not node.items():
         node.tick_when_due()
-    assert released(node)
+    assert requeued(node)
 
 
-def test_a_node_with_one_pool_releases_surplus_jobs_without_a_delay(driver):
+def test_a_node_with_one_pool_requeues_surplus_jobs_without_a_delay(driver):
     node = driver()
     node.up()
     node.deliver("late", "late")
     while not node.items():
         node.tick_when_due()
-    assert released(node) == [Requeue()]
+    assert requeued(node) == [Requeue()]
 
 
 def test_an_at_most_once_job_reserves_a_slot_only_in_its_own_pool(node):
@@ -337,12 +337,12 @@ def test_returned_and_lost_jobs_are_handled_in_their_own_pool(node):
     assert not node.state.backlog
 
 
-def test_a_job_for_a_pool_without_children_is_released(node):
+def test_a_job_for_a_pool_without_children_is_requeued(node):
     node.handle_events(ResizeRequested(0, "asyncio"))
     assert [retire.child for retire in node.of(RetireChild)] == [3]
     node.handle_events(ChildDied(3, (), "exit code 0"))
     node.deliver("await")
-    assert released(node) == [Requeue()]
+    assert requeued(node) == [Requeue()]
 
 
 # ---------------------------------------------------------------- tasks that must run alone
@@ -369,10 +369,10 @@ def test_the_last_attempt_before_the_crash_limit_runs_in_its_own_child(shared):
     shared.deliver("late", crashes=2)
     (spawn,) = shared.of(SpawnChild)
     shared.up(spawn.child, slots=4)
-    (suspect,) = shared.jobs(spawn.child)
+    (isolated,) = shared.jobs(spawn.child)
     shared.deliver("late", "late")
     assert [len(shared.jobs(child)) for child in (1, spawn.child)] == [2, 0]
-    shared.handle_events(ChildDied(spawn.child, (suspect.seq,), "signal 11 (SIGSEGV)"))
+    shared.handle_events(ChildDied(spawn.child, (isolated.seq,), "signal 11 (SIGSEGV)"))
     (conclusion,) = shared.jobs(1)
     assert conclusion.final_state.error == "WorkerLostError"
     assert not shared.of(SpawnChild), "nobody needs another one"
@@ -408,7 +408,7 @@ def test_a_single_slot_pool_needs_no_extra_child_for_the_last_attempt(driver):
     assert len(node.jobs(1)) == 1
 
 
-def test_suspects_run_in_a_few_children_one_after_the_other(shared):
+def test_isolated_jobs_run_in_a_few_children_one_after_the_other(shared):
     shared.deliver(*["late"] * 6, crashes=2)
     spawned = [spawn.child for spawn in shared.of(SpawnChild)]
     assert len(spawned) == 4
@@ -419,7 +419,7 @@ def test_suspects_run_in_a_few_children_one_after_the_other(shared):
     assert len(shared.jobs(spawned[0])) == 1
 
 
-def test_a_waiting_suspect_lets_another_child_start_for_other_suspects(shared):
+def test_a_waiting_isolated_job_lets_another_child_start_for_other_isolated_jobs(shared):
     shared.deliver(*["late"] * 5, crashes=2)
     spawned = [spawn.child for spawn in shared.of(SpawnChild)]
     shared.up(*spawned, slots=4)
@@ -427,13 +427,13 @@ def test_a_waiting_suspect_lets_another_child_start_for_other_suspects(shared):
     assert len(shared.of(SpawnChild)) == 1
 
 
-def test_a_suspect_that_finds_no_child_in_time_is_released_with_a_delay(shared):
+def test_an_isolated_job_that_finds_no_child_in_time_is_requeued_with_a_delay(shared):
     shared.deliver("late", crashes=2)
     shared.tick(1.1)
-    assert released(shared) == [Requeue(1.0)]
+    assert requeued(shared) == [Requeue(1.0)]
 
 
-def test_an_idle_child_for_suspects_is_retired(shared):
+def test_an_idle_child_for_isolated_jobs_is_retired(shared):
     shared.deliver("late", crashes=2)
     (spawn,) = shared.of(SpawnChild)
     shared.up(spawn.child, slots=4)
@@ -447,7 +447,7 @@ def test_an_idle_child_for_suspects_is_retired(shared):
     assert not shared.of(SpawnChild)
 
 
-def test_a_child_for_suspects_that_dies_at_its_start_is_started_with_growing_pauses(shared):
+def test_a_child_for_isolated_jobs_that_dies_at_its_start_is_started_with_growing_pauses(shared):
     shared.deliver("late", crashes=2)
     spawned = 0
     for _ in range(3):
@@ -493,7 +493,7 @@ def test_the_log_of_a_child_death_names_its_tasks(shared):
 
 
 class Line:
-    """What a broker does: messages in their order, in their place again when they are handed back."""
+    """What a broker does: messages in their order, in their position again when they are handed back."""
 
     def __init__(self, node, *tasks) -> None:
         self._node = node
@@ -501,7 +501,7 @@ class Line:
         self._here = set(self._all)
         self.back = 0
 
-    def turn(self) -> None:
+    def advance(self) -> None:
         """Give what is asked for, and take back what is set aside."""
         node = self._node
         due = sorted(self._here)[: node.state.asked]
@@ -527,7 +527,7 @@ def test_a_message_far_behind_those_for_a_full_pool_is_still_found(driver, count
     line = Line(node, *["late"] * count, "await")
     began_at = node.t
     while not node.jobs(3):
-        line.turn()
+        line.advance()
         assert node.t - began_at < within_s
 
 
@@ -539,12 +539,12 @@ def test_a_new_message_behind_a_deferred_backlog_is_found_by_the_next_search(dri
     line = Line(node, *["late"] * 900)
     began_at = node.t
     while node.t - began_at < 5.0:
-        line.turn()
+        line.advance()
     assert line.back <= 6 * 1024, "the budget holds"
     late = node.arrival("await")
     line._all[late.delivery.receipt] = late
     line._here.add(late.delivery.receipt)
     came_at = node.t
     while not node.jobs(3):
-        line.turn()
+        line.advance()
         assert node.t - came_at < 2.5

@@ -45,7 +45,7 @@ def test_a_job_whose_start_record_is_stale_does_not_run(driver):
 @pytest.mark.parametrize(
     "meanwhile", [ChildDied(1, (), "signal 9"), StopRequested(10.0)], ids=["its child dies", "the node stops"]
 )
-def test_a_job_that_loses_its_slot_during_the_start_record_is_released_without_a_crash(driver, meanwhile):
+def test_a_job_that_loses_its_slot_during_the_start_record_is_requeued_without_a_crash(driver, meanwhile):
     node = driver()
     node.up()
     node.deliver("late", needs_start_record=True)

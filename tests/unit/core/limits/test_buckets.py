@@ -10,22 +10,22 @@ ASKER = Asker(node="node", line="", now=NOW, ahead_s=1.0, catch_up_s=0.0)
 DAY_S = 86400
 
 
-def test_the_turns_of_one_request_follow_each_other_at_the_rate():
+def test_the_tokens_of_one_request_follow_each_other_at_the_rate():
     decision = decide([SharedLimit("api", interval_s=0.5)], [BucketRecord()], ASKER, wanted=10, waited_s=[0])
     assert decision.starts == (NOW, NOW + 0.5, NOW + 1)
     assert decision.records[0].next_token_at(0.5) == NOW + 1.5
 
 
-def test_the_place_of_an_earlier_waiter_is_not_granted():
+def test_the_permit_of_an_earlier_waiter_is_not_granted():
     record = BucketRecord(running={"other": 1}, waiters=(Waiter("other", until=NOW + 1),))
     decision = decide([SharedLimit("api", concurrency_max=3)], [record], ASKER, wanted=10, waited_s=[0])
     assert len(decision.starts) == 1
 
 
-@pytest.mark.parametrize("holds_s", [(10, 60), (60, 10)], ids=str)
-def test_the_longer_of_two_holds_applies(holds_s):
+@pytest.mark.parametrize("cooldowns_s", [(10, 60), (60, 10)], ids=str)
+def test_the_longer_of_two_cooldowns_applies(cooldowns_s):
     record = BucketRecord()
-    for cooldown_s in holds_s:
+    for cooldown_s in cooldowns_s:
         record = with_cooldown(record, NOW, cooldown_s)
     assert record.next_token_at(0) == NOW + 60
 

@@ -407,7 +407,7 @@ async def slow_cancellation(number: int) -> None:
 
 @app.task(name="slow_rescheduling")
 async def slow_rescheduling(number: int) -> None:
-    """Blocks the loop after it has yielded, while asyncio schedules its next step."""
+    """Blocks the loop after it has yielded, while asyncio schedules its next slice."""
 
     def block(frame: FrameType, event: str, _arg: object) -> None:
         if event == "call" and frame.f_code.co_name == "call_soon":

@@ -73,12 +73,12 @@ class ForkingSpawner:
         return -1
 
     def receive(self) -> Sequence[Any]:
-        for place, pid in list(self.pids.items()):
+        for number, pid in list(self.pids.items()):
             done, status = os.waitpid(pid, os.WNOHANG)
             if done:
-                del self.pids[place]
+                del self.pids[number]
                 code = os.waitstatus_to_exitcode(status)
-                self._news.append(Exited(place, pid, f"signal {-code}" if code < 0 else f"exit code {code}"))
+                self._news.append(Exited(number, pid, f"signal {-code}" if code < 0 else f"exit code {code}"))
         news, self._news = self._news, []
         return news
 

@@ -63,10 +63,10 @@ def made():
     sockets = []
 
     def up():
-        place = spawner.spawned[-1][0]
+        number = spawner.spawned[-1][0]
         data, control = socket.socketpair(), socket.socketpair()
         sockets.extend((*data, *control))
-        pool.adopt(Spawned(place, 1000 + place, data[0], control[0]))
+        pool.adopt(Spawned(number, 1000 + number, data[0], control[0]))
         up.data = data[1]
         return control[1]
 
@@ -84,7 +84,7 @@ def test_each_child_has_its_own_slot_table_records(made):
     kinds += [(name, True) for name in ("threads", "asyncio") for _ in range(ISOLATED_CHILDREN_MAX)]
     for child, (name, alone) in enumerate(kinds):
         pool.start(child, name, alone=alone)
-    assert [place for place, _, _ in spawner.spawned] == list(range(len(kinds)))
+    assert [number for number, _, _ in spawner.spawned] == list(range(len(kinds)))
     assigned = [marks.assigned(first) for _, _, first in spawner.spawned]
     taken = [
         set(range(own.start, own.stop + SUCCESS_RECORDS * (name == "prefork")))
@@ -123,9 +123,9 @@ def test_children_are_asked_to_stay_while_half_of_their_pools_capacity_is_in_use
 def test_the_records_of_a_new_child_are_clean(made):
     pool, spawner, marks, _ = made
     pool.start(1, "threads")
-    place, _, first = spawner.spawned[0]
+    number, _, first = spawner.spawned[0]
     marks.begin(first + 3, 1, 17, 1)
-    assert pool.gone(Exited(place, 0, "signal 9")).running == (17,)
+    assert pool.gone(Exited(number, 0, "signal 9")).running == (17,)
     pool.start(2, "threads")
     assert marks.all_running(first, 8) == [0] * 8
 
@@ -134,7 +134,7 @@ def test_a_held_success_is_reported_once_from_the_slot_table_or_a_frame(made):
     pool, spawner, marks, up = made
     pool.start(1, "prefork")
     up()
-    place, _, first = spawner.spawned[0]
+    number, _, first = spawner.spawned[0]
 
     def done(seq):
         return DoneFrame(seq, "SUCCESS", Ack(), seq / 1000)
@@ -156,7 +156,7 @@ def test_a_held_success_is_reported_once_from_the_slot_table_or_a_frame(made):
     for index, seq in enumerate(last):
         marks.note_success(first, index, seq, seq / 1000)
     assert (pool.keys_running(0.0), pool.newly_started()) == ([], [])
-    assert pool.gone(Exited(place, 0, "signal 9")).unread_frames == tuple(map(done, last))
+    assert pool.gone(Exited(number, 0, "signal 9")).unread_frames == tuple(map(done, last))
     pool.start(2, "prefork")
     up()
     assert pool.newly_succeeded() == []
@@ -194,13 +194,13 @@ def test_a_thread_job_is_interrupted_by_a_frame_and_a_prefork_job_by_a_signal(ma
     assert spawner.killed == []
     pool.start(2, "prefork")
     up()
-    place, _, first = spawner.spawned[1]
+    number, _, first = spawner.spawned[1]
     pool.interrupt(2, 9, "hard", "")  # it does not run that
     pool.interrupt(2, 9, "soft", "")
     marks.begin(first, 1, 9, 1)
     pool.interrupt(2, 9, "hard", "SIGTERM")
     pool.interrupt(2, 9, "hard", "SIGKILL")
-    assert spawner.killed == [(place, SOFT_SIGNAL), (place, signal.SIGTERM), (place, signal.SIGKILL)]
+    assert spawner.killed == [(number, SOFT_SIGNAL), (number, signal.SIGTERM), (number, signal.SIGKILL)]
 
 
 def test_control_frames_are_buffered_in_order_for_a_child_that_does_not_read(made):
@@ -245,13 +245,13 @@ class MacSocket(socket.socket):
 def test_a_child_that_died_before_its_sockets_arrived_is_reported_like_any_other(made):
     pool, spawner, _, _ = made
     pool.start(1, "prefork")
-    place = spawner.spawned[0][0]
+    number = spawner.spawned[0][0]
     data, control = socket.socketpair(), socket.socketpair()
     data[1].close()
     control[1].close()
-    pool.adopt(Spawned(place, 1000, MacSocket(fileno=data[0].detach()), control[0]))
+    pool.adopt(Spawned(number, 1000, MacSocket(fileno=data[0].detach()), control[0]))
     assert pool.pids() == {1: 1000}
-    assert pool.gone(Exited(place, 1000, "signal 9")).child == 1
+    assert pool.gone(Exited(number, 1000, "signal 9")).child == 1
 
 
 def test_info_about_an_exited_child_is_kept_until_many_others_have_exited(made):
@@ -262,9 +262,9 @@ def test_info_about_an_exited_child_is_kept_until_many_others_have_exited(made):
     for child in range(2, 102):
         pool.start(child, "threads")
         up()
-        place = spawner.spawned[-1][0]
+        number = spawner.spawned[-1][0]
         pid = pool.pids()[child]
-        pool.gone(Exited(place, pid, "signal 9"))
+        pool.gone(Exited(number, pid, "signal 9"))
         assert pool.child_info(child) == ChildInfo("threads", 1, pid)
     assert pool.child_info(1).pool == "prefork"
     assert pool.child_info(2) is None

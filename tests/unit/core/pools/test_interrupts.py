@@ -168,7 +168,7 @@ def test_a_second_interrupt_during_the_delivery_of_the_first_does_not_strand_the
 
 
 @pytest.mark.parametrize("name", ["asyncio", "prefork, coroutines", "threads, coroutines"])
-def test_an_interrupt_between_two_steps_does_not_strand_the_coroutine(host, name):
+def test_an_interrupt_between_two_slices_does_not_strand_the_coroutine(host, name):
     hosting = host(MODES[name])
     seq = hosting.job("slow_rescheduling")
     hosting.begun(seq)

@@ -48,9 +48,9 @@ class Fault(Struct, frozen=True):
     """Further arguments of that test."""
 
 
-def _set(owner: type, name: str, value: object) -> Callable[[], None]:
-    assert hasattr(owner, name), f"{owner.__name__}.{name} is gone, so this fault would change nothing"
-    return lambda: setattr(owner, name, value)
+def _set(target: type, name: str, value: object) -> Callable[[], None]:
+    assert hasattr(target, name), f"{target.__name__}.{name} is gone, so this fault would change nothing"
+    return lambda: setattr(target, name, value)
 
 
 def _gives_back_all(self: Any, seqs: frozenset[int] | None) -> None:

@@ -390,7 +390,7 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     """
     looks_ahead: bool = False
     """Whether the node can read which tasks come next without claiming them, and so need not search for an unused pool."""
-    deferrals_per_s_max: int = 2048
+    set_aside_per_s_max: int = 2048
     """The maximum number of messages per second that are handed back because their pool is full.
 
     Applies to workers with several pools. The node can reach half as many messages past those of a full pool.

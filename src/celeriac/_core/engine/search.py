@@ -12,15 +12,15 @@ messages faster than the budget refills, because the queue then advances faster 
 
 A *limited* job, which has a rate limit or a concurrency limit, waits in `state.limited` and not in its pool's backlog.
 When a job of the backlog is set aside, the pool's limited jobs that arrived after it and have no permit are set aside
-too (`_release_limited_behind`). Suppose that the ordinary job A arrives before the limited job B, and only A went back.
+too (`_requeue_limited_behind`). Suppose that the ordinary job A arrives before the limited job B, and only A went back.
 B would then get the next idle slot. Each search would repeat that, and the pool would run only limited jobs.
 
 A queue may be divided into *lanes*, such as one for each tenant. The broker serves them in turn, so one round reaches
 the first message of each. If the backlog is in lanes that hold only the tasks of one pool, a search therefore claims
 only about one round (`LaneSearch`).
 
-In any worker, also with one pool, `release_overdue` hands back the jobs that have found no slot in time. Two kinds of
-job are released in their own way. A *suspect* may have crashed a child, and so waits for a process of its own
+In any worker, also with one pool, `requeue_overdue` hands back the jobs that have found no slot in time. Two kinds of
+job are requeued in their own way. A *suspect* may have crashed a child, and so waits for a process of its own
 (`EngineState.needs_isolation`). A *failure path* is a job that only ends its task in a final state, without running the
 body.
 """
@@ -77,14 +77,14 @@ _ALONE_AFTER_MAX_S = 10.0
 def refill_budget(state: EngineState, now: Now) -> float:
     """Refill and return the number of messages that may be set aside now.
 
-    The budget holds at most half of `deferrals_per_s_max`, and takes one second to refill from empty. Within any second
+    The budget holds at most half of `set_aside_per_s_max`, and takes one second to refill from empty. Within any second
     the node can spend a full budget and one refill, which together do not exceed that limit.
     """
-    budget_max = state.policy.deferrals_per_s_max / 2
-    elapsed_s = max(0.0, now.monotonic - state.deferral_budget_at)
-    state.deferral_budget = min(budget_max, state.deferral_budget + elapsed_s * budget_max)
-    state.deferral_budget_at = now.monotonic
-    return state.deferral_budget
+    budget_max = state.policy.set_aside_per_s_max / 2
+    elapsed_s = max(0.0, now.monotonic - state.search_budget_at)
+    state.search_budget = min(budget_max, state.search_budget + elapsed_s * budget_max)
+    state.search_budget_at = now.monotonic
+    return state.search_budget
 
 
 def limit_request(
@@ -113,8 +113,8 @@ def limit_request(
     search_at = state.rest_at
     if surplus <= 0:
         # Start a new search with the full budget, so that it reaches as far as possible.
-        budget_max = state.policy.deferrals_per_s_max / 2
-        search_at = max(search_at, now_s + (budget_max - state.deferral_budget) / budget_max)
+        budget_max = state.policy.set_aside_per_s_max / 2
+        search_at = max(search_at, now_s + (budget_max - state.search_budget) / budget_max)
     if search_at > now_s:
         if has_demand:
             state.refill_at = search_at
@@ -194,7 +194,7 @@ def postpone_search(state: EngineState, now: Now, taken_count: float) -> None:
     """
     if state.lane_search is not None:  # its size does not depend on how far the lanes have advanced
         return
-    saved_s = taken_count / (state.policy.deferrals_per_s_max / 2)
+    saved_s = taken_count / (state.policy.set_aside_per_s_max / 2)
     # Postponements add up, to at most `_POSTPONE_MAX_S` from now. If the last one is long over, the sum starts
     # `_POSTPONE_MIN_S` in the past, so that a smaller `saved_s` delays nothing.
     state.rest_at = min(max(state.rest_at, now.monotonic - _POSTPONE_MIN_S) + saved_s, now.monotonic + _POSTPONE_MAX_S)
@@ -210,19 +210,19 @@ def expected_capacity(pool: PoolState, now: Now) -> int:
     return 0
 
 
-def release_overdue(state: EngineState, pool: PoolState, out: EngineOutput, now: Now) -> None:
+def requeue_overdue(state: EngineState, pool: PoolState, out: EngineOutput, now: Now) -> None:
     """Hand back jobs that found no slot in time, and settle failure paths that found no child.
 
     When a job of the backlog goes back, so do the jobs that arrived after it and would overtake it: those of the
-    backlog (`_release_due`), and the limited ones (`_release_limited_behind`).
+    backlog (`_requeue_due`), and the limited ones (`_requeue_limited_behind`).
     """
     # An on-demand pool that is still starting gets some time for its first child.
     if pool.started_at > -inf and not any(child.up for child in pool.hosts):
         for job in pool.backlog:
-            job.release_at = max(job.release_at, pool.started_at + START_WAIT_S)
+            job.requeue_at = max(job.requeue_at, pool.started_at + START_WAIT_S)
     due_by = now.monotonic if _is_served(state, pool) else inf
-    _release_due(state, pool.backlog, due_by, now, out, alone=False)
-    _release_due(state, pool.isolated, due_by, now, out, alone=True)
+    _requeue_due(state, pool.backlog, due_by, now, out, alone=False)
+    _requeue_due(state, pool.isolated, due_by, now, out, alone=True)
 
 
 def _is_served(state: EngineState, pool: PoolState) -> bool:
@@ -235,56 +235,56 @@ def _is_served(state: EngineState, pool: PoolState) -> bool:
     return any(start.pool is pool for start in state.spawns)
 
 
-def _release_due(
+def _requeue_due(
     state: EngineState, queue: deque[InFlightJob], due_by: float, now: Now, out: EngineOutput, *, alone: bool
 ) -> None:
-    """Release the jobs of a queue whose time is up at `due_by`. `alone` is True for a queue of suspects."""
-    if not any(job.release_at <= due_by for job in queue):
+    """Requeue the jobs of a queue whose time is up at `due_by`. `alone` is True for the isolated jobs."""
+    if not any(job.requeue_at <= due_by for job in queue):
         return
 
     if state.may_search and not alone:
         _note_skipped(state, queue, now.monotonic)
 
     remaining_jobs: list[InFlightJob] = []
-    first_released: InFlightJob | None = None
+    first_requeued: InFlightJob | None = None
     for job in queue:
         # A job that stayed would overtake the one that went back from in front of it. A job with an infinite
-        # `release_at` stays nevertheless. It waits without limit, because the user has fixed the prefetch
+        # `requeue_at` stays nevertheless. It waits without limit, because the user has fixed the prefetch
         # (`state.pinned`), or because its message is already acknowledged and has left the broker.
-        would_overtake = first_released is not None and job.release_at < inf and not job.is_failure_path
-        if job.release_at <= due_by or would_overtake:
-            _release(state, job, now, out, alone=alone)
-            if first_released is None and not alone and not job.is_failure_path:
-                first_released = job
+        would_overtake = first_requeued is not None and job.requeue_at < inf and not job.is_failure_path
+        if job.requeue_at <= due_by or would_overtake:
+            _requeue(state, job, now, out, alone=alone)
+            if first_requeued is None and not alone and not job.is_failure_path:
+                first_requeued = job
         else:
             remaining_jobs.append(job)
 
     queue.clear()
     queue.extend(remaining_jobs)
-    if first_released is not None:
-        _release_limited_behind(state, first_released, now, out)
+    if first_requeued is not None:
+        _requeue_limited_behind(state, first_requeued, now, out)
 
 
-def _release_limited_behind(state: EngineState, released_job: InFlightJob, now: Now, out: EngineOutput) -> None:
-    """Hand back the limited jobs that came after a released job. Otherwise they would take the next idle slots.
+def _requeue_limited_behind(state: EngineState, requeued_job: InFlightJob, now: Now, out: EngineOutput) -> None:
+    """Hand back the limited jobs that came after a requeued job. Otherwise they would take the next idle slots.
 
     The candidates are the pool's `limited_behind`, which `celeriac._core.engine.limits` fills from `state.limited`.
     They are the jobs without a permit that arrived after the first job of the backlog, or are in line behind such a
     job. Once one job of a limiter goes back, the later jobs of that limiter go back too.
     """
-    released_limiters: set[Limiter] = set()
-    released_seqs: set[int] = set()
+    requeued_limiters: set[Limiter] = set()
+    requeued_seqs: set[int] = set()
 
-    for job in state.pool_of(released_job.task).limited_behind:
+    for job in state.pool_of(requeued_job.task).limited_behind:
         assert job.limiter is not None, "a limited job must have a limiter"
-        if job.seq > released_job.seq or job.limiter in released_limiters:
-            released_limiters.add(job.limiter)
-            released_seqs.add(job.seq)
+        if job.seq > requeued_job.seq or job.limiter in requeued_limiters:
+            requeued_limiters.add(job.limiter)
+            requeued_seqs.add(job.seq)
             if not state.limits.has_lanes:
                 keep_ticket(job.limiter, job, now.monotonic)
-            _release(state, job, now, out, alone=False)
+            _requeue(state, job, now, out, alone=False)
 
-    remaining_jobs = [job for job in state.limited if job.seq not in released_seqs]
+    remaining_jobs = [job for job in state.limited if job.seq not in requeued_seqs]
     state.limited.clear()
     state.limited.extend(remaining_jobs)
 
@@ -313,12 +313,12 @@ def _is_recent(skipped: Skipped, now_s: float) -> bool:
     return now_s < skipped.since_at + 2 * _SKIPPED_PERIOD_S
 
 
-def _release(state: EngineState, job: InFlightJob, now: Now, out: EngineOutput, *, alone: bool) -> None:
+def _requeue(state: EngineState, job: InFlightJob, now: Now, out: EngineOutput, *, alone: bool) -> None:
     """Hand back one job or settle its failure path, and record what that means for the next requests.
 
     The first case that applies decides what else happens:
 
-    - The job is a suspect (`alone`). Its next delivery is delayed.
+    - The job is isolated (`alone`). Its next delivery is delayed.
     - The worker has several pools (`mixed`), but its broker does not allow searches (`policy.searches`). The job blocks
       its queue or is delayed (`celeriac._core.engine.blocked_queues`).
     - The broker allows searches, and several pools are in use (`may_search`). The job uses up a part of the budget, and
@@ -326,14 +326,14 @@ def _release(state: EngineState, job: InFlightJob, now: Now, out: EngineOutput, 
     """
     pause_s = 0.0
     if alone:
-        # Delay it, or it would come straight back to wait behind the same suspects.
+        # Delay it, or it would come straight back to wait behind the same isolated jobs.
         pause_s = min(_ALONE_AFTER_MAX_S, state.policy.alone_s * job.arrival.delivery.receipt.attempt)
     elif state.mixed and not state.policy.searches:
         pause_s = block_or_delay(state, job, now)
     elif state.may_search:
         cost = _PINNED_COST if state.pinned else 1.0
         # Jobs that lost their capacity also end up here. A negative budget would block searches for a long time.
-        state.deferral_budget = max(0.0, refill_budget(state, now) - cost)
+        state.search_budget = max(0.0, refill_budget(state, now) - cost)
         rest_s = _REST_S if state.lane_search is None else _LANE_REST_S
         state.rest_at = max(state.rest_at, now.monotonic + rest_s)
 

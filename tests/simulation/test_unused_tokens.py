@@ -1,4 +1,4 @@
-"""A turn of a slow rate that no call could use must not make its key wait for a whole interval."""
+"""A token of a slow rate that no call could use must not make its key wait for a whole interval."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from support.simulated_lanes import KEY, Cluster
 pytestmark = pytest.mark.slow
 
 HOURLY = SharedLimit("hourly", interval_s=3600.0, by=KEY)
-PLACES = SharedLimit("places", concurrency_max=5)
+PERMITS = SharedLimit("permits", concurrency_max=5)
 TENANTS = [f"tenant {number}" for number in range(12)]
 
 
 @pytest.mark.proof_variants("1-False|2-True")
 @pytest.mark.parametrize("has_lanes", [True, False])
 @pytest.mark.parametrize("nodes", [1, 2])
-@pytest.mark.parametrize("limits", [(HOURLY,), (HOURLY, PLACES)], ids=["rate", "rate and places"])
+@pytest.mark.parametrize("limits", [(HOURLY,), (HOURLY, PERMITS)], ids=["rate", "rate and permits"])
 @pytest.mark.parametrize("answer_s", [0.0, 0.3, 2.0])
 def test_each_key_starts_once_although_a_late_answer_finds_no_slot(has_lanes, nodes, limits, answer_s):
     task = TaskPolicy("t", limits=TaskLimits(shared=limits))
@@ -32,7 +32,7 @@ def test_each_key_starts_once_although_a_late_answer_finds_no_slot(has_lanes, no
 
 @pytest.mark.parametrize("has_lanes", [True, False])
 @pytest.mark.parametrize("revoked_after_s", [0.25, 0.4], ids=["before the answer", "after the answer"])
-def test_a_call_that_is_revoked_before_its_start_uses_no_turn(has_lanes, revoked_after_s):
+def test_a_call_that_is_revoked_before_its_start_uses_no_token(has_lanes, revoked_after_s):
     task = TaskPolicy("t", limits=TaskLimits(shared=(HOURLY,)))
     with closing(Cluster([task], 1, run_s=1.0, has_lanes=has_lanes, slots=1, answer_s=0.3)) as cluster:
         cluster.send(["acme"])
@@ -49,7 +49,7 @@ def test_a_call_that_is_revoked_before_its_start_uses_no_turn(has_lanes, revoked
 @pytest.mark.parametrize("has_lanes", [True, False])
 @pytest.mark.parametrize("slots", [1, 4])
 @pytest.mark.parametrize(
-    "limit", [HOURLY, SharedLimit("often", interval_s=0.1), PLACES], ids=["slow rate", "fast rate", "places"]
+    "limit", [HOURLY, SharedLimit("often", interval_s=0.1), PERMITS], ids=["slow rate", "fast rate", "permits"]
 )
 @pytest.mark.parametrize("answer_s", [0.0, 0.15, 2.0])
 @pytest.mark.parametrize("run_s", [3.0, 100.0])
