@@ -15,7 +15,7 @@ from celeriac._core.engine import (
     drain,
     handling,
     interrupts,
-    prefetch,
+    overruns,
     running,
     search,
     settle,
@@ -69,7 +69,7 @@ def policy(patch, **changes):
 
 
 def never_recalls(patch):
-    patch.setattr(prefetch, "recall", nothing)
+    patch.setattr(overruns, "recall", nothing)
 
 
 def counts_a_crash_for_what_never_began(patch):

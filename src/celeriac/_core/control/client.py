@@ -2,7 +2,7 @@
 
 The *bus* is the broadcast channel of a broker. All nodes listen on one topic of it for requests, such as ``ping``. A
 caller that wants replies subscribes to a topic of its own, and names that topic in the request. The request also has a
-random *ticket*, which each reply repeats.
+random `ticket`, which each reply repeats.
 """
 
 from __future__ import annotations

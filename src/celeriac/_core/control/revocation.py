@@ -1,13 +1,13 @@
 """The handling of revoked tasks whose messages still wait in the broker.
 
-A revocation only stores an id, which is then called *revoked* or *cancelled*. The message stays in its queue until a
-node claims it, sees the revocation and stores the state REVOKED. That can take long, so two things are done earlier:
+A revocation only stores an id. The message stays in its queue until a node claims it, sees the revocation and stores
+the state REVOKED. That can take long, so two things are done earlier:
 
 - `unclaimed_unfinished_ids` finds the calls whose state can safely be set to REVOKED at once.
 - `make_revoked_due` ends the delay of the revoked messages that other tasks wait for.
 
 A message runs *in the name of* a call if revoking that call also revokes the message. For example, a step runs in the
-name of its workflow. Such calls are the *ancestors* of the message (`celeriac._core.model.marks.cancel_scope`).
+name of its workflow. Such calls are the ancestors of the message (`celeriac._core.model.marks.cancel_scope`).
 """
 
 from __future__ import annotations

@@ -2,19 +2,67 @@
 
 A worker has to behave correctly when a crash, a revocation and a shutdown coincide, and such cases are hard to arrange
 with real processes. Its decisions are therefore made by a state machine that uses no I/O, clock or randomness. The node
-(`worker/node/loop.py`) reports what has happened as *events*, and carries out the *effects* that the engine returns.
-`tests/simulation/` runs the same engine through thousands of crashes.
+(`worker/node/loop.py`) reports what has happened as *engine events*, and carries out the *effects* that the engine
+returns. One call of `handle_events` is a *pass of the engine*. `tests/simulation/` runs the same engine through
+thousands of crashes.
 
-Read `handling.py` first, with `events.py`, `effects.py` and `state.py` beside it. A *job* is a message that the node
-has claimed. `demand.py` asks for messages, `arrivals.py` examines each one, `dispatch.py` gives the job to a child,
-`running.py` follows it there, and `settle.py` decides how it leaves the node. Limited jobs are described in
-`_core/limits/__init__.py`. With several pools, `pool_use.py` decides which of them the node claims for.
+Read `handling.py` first, with `events.py`, `effects.py` and `state.py` beside it. A job is a message that the node has
+claimed and not yet settled. `demand.py` asks for messages, `arrivals.py` examines each one, `dispatch.py` gives the job
+to a child, `running.py` follows it there, and `settle.py` decides how it leaves the node.
+
+Terms
+-----
+
+Where a job waits:
+
+- A pool's backlog (`PoolState.backlog`) has the jobs that are not in any child. A job that waits there for too long is
+  *handed back*: its message is requeued unstarted, so that another worker can take it.
+- A child's *depth* is the number of jobs that it may hold, running and queued together (`prefetch.py`). The node can
+  recall a queued job until it starts, by asking the child to return it (`overruns.py`).
+- An *at-most-once* job (``acks_late=False``) is acknowledged before it starts. It is *confirming* until the broker has
+  confirmed that, as is a job whose start the broker has to record. It has a slot meanwhile, but is not in the child.
+- A job is *seen to start* when the node learns that it is running, usually from the slot table. The node looks only
+  from time to time, so most short jobs finish without having been seen to start.
+
+How a job ends:
+
+- A *settlement* holds what is committed for one message: the verdict (acknowledge, requeue or bury it), the result
+  records and the follow-ups.
+- A *final state* is the state and the error that the engine gives a task when no run reports one, as after a crash, a
+  hard time limit or a revocation (`FinalState`).
+- A *failure path* is a further job for the same message, which ends its task in a final state. A child skips the body,
+  calls the hooks and error callbacks, and encodes the result. It is needed because the node runs no task code.
+- A task is *linked* if its message may have callbacks, a chain or a chord, so that other tasks depend on how it ends.
+- An *alarm* is a timer of one job, for a time limit or for killing its child.
+
+A *limited job* belongs to a task with a rate limit or a concurrency limit. `_core/limits/__init__.py` has the terms of
+the limits themselves, and `limits.py` and `admission.py` have the rules.
+
+- A *limiter* is the waiting line of one task's jobs with equal keys. Each job has a ticket, with its number in that
+  line.
+- The node holds the jobs that it expects to start soon, and the other messages wait in lanes of their limiter. The node
+  *skips* those lanes: it leaves them out of its claims. When the limiter has room again, they *reopen*, and the limiter
+  is *refilling* until they are empty or skipped again.
+- On a broker without lanes, those messages are *deferred*: they return to the broker with a delay.
+- A bucket is *scarce* if it has recently allowed no further start. Its *crowd* is the number of limiters that hold jobs
+  which wait for it.
+
+Several pools
+-------------
+
+The pools of a worker take their messages from the same queues, so the messages for a full pool may be in front of those
+for an idle one. If the broker allows it, the node then searches (`search.py`): it claims further messages, and *sets
+aside* those for the full pool, which means that it holds them briefly and hands them back. On other brokers, it stops
+claiming from that queue for a while (`blocked_queues.py`).
+
+`pool_use.py` decides which pools the node claims for. A pool that starts *on demand*, such as that of a batch task, is
+*dormant* until its first task arrives, and has no children until then.
 
 Plain jobs
 ----------
 
 Most tasks use no option that needs a decision for each message, and a short task would spend much of its time in the
-tests for those options. Such tasks and their messages are called *plain*, and `plain.py` has the list of what they may
+tests for those options. Such tasks and their messages are called plain, and `plain.py` has the list of what they may
 use. It turns the plain messages of a claim into one `DeliveryBatch`, and their successes return to the engine as one
 event. Each of them is still an ordinary job, so a crash or a revocation finds it where it finds any other (ADR 79).
 
@@ -22,14 +70,16 @@ Crashes
 -------
 
 When a child dies, the jobs that it was running have no outcome. `crashes.py` runs each of them again, or makes it a
-dead letter if it has crashed too often. It also replaces the child.
+dead letter if it has crashed too often. It also replaces the child. If that child was running several jobs, it is
+unknown which of them has caused the crash. On its last attempt, such a job is therefore isolated, and runs alone in a
+child of its own.
 
 Calls that do not fit their task
 --------------------------------
 
 During a deploy, a worker may receive a call whose arguments do not fit the signature that the task has in its version
 of the code. Such a call is *unfit*, and another worker may be able to run it. The child recognizes it by its error
-(`_core/rules/unfit.py`). `unfit.py` then *parks* the message, which sets it aside in the broker until a worker requeues
+(`_core/rules/unfit.py`). `unfit.py` then parks the message, which sets it aside in the broker until a worker requeues
 it. A property of the message records when it was first found unfit (`_core/model/marks/unfit.py`).
 `operations/deployment/release.py` finds such calls before a deploy.
 

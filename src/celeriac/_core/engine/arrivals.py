@@ -1,27 +1,26 @@
 """The engine's first decision about each message that the node has claimed.
 
-`handle_events` calls `on_delivered` with the messages of one claim. A message that is to run becomes a *job*
-(`InFlightJob`) and joins the *backlog* of its pool, where it waits until `celeriac._core.engine.dispatch` assigns it to
-a child. Most messages are *plain*, which means that they need none of the checks below, and are queued in bulk
+`handle_events` calls `on_delivered` with the messages of one claim. A message that is to run becomes a job
+(`InFlightJob`) and joins the backlog of its pool, where it waits until `celeriac._core.engine.dispatch` assigns it to a
+child. Most messages are plain, so they need none of the checks below, and are queued in bulk
 (`celeriac._core.engine.plain`).
 
 The other messages are examined one by one, and these do not run:
 
 - A message that cannot be decoded becomes a dead letter.
-- A message of a task with `ordered_by` that was sent to the wrong lane (part of its queue) is moved to the right one.
+- A message of a task with `ordered_by` that was sent to the wrong lane is moved to the right one.
 - A revoked or expired message ends as REVOKED. That of a durable task goes to a child all the same, because only its
   journal shows whether it has begun.
-- A message of an unregistered task is *parked*: the broker keeps it out of the queue until a worker has that task. With
-  `EnginePolicy.task_unknown` set to ``fail``, it fails instead.
+- A message of an unregistered task is parked until a worker has that task. With `EnginePolicy.task_unknown` set to
+  ``fail``, it fails instead.
 - A message that has reached the crash limit fails and becomes a dead letter.
 - A call that this worker has already found not to fit its task's signature is parked again, or fails once it has waited
   for too long (`celeriac._core.engine.unfit`).
 
-If a task ends here and its hooks or other tasks depend on that, the engine queues its *failure path*: a job in which a
-child records the state without running the body (`celeriac._core.engine.settle`). A job with a rate limit or a
-concurrency limit goes to `celeriac._core.engine.admission` instead of the backlog, unless its durable task has *kept
-its permits*, which means that it still has its share of the concurrency limits from an earlier run
-(`celeriac._core.engine.kept_permits`). A node that is stopping returns all messages to the broker.
+If a task ends here and its hooks or other tasks depend on that, the engine queues its failure path
+(`celeriac._core.engine.settle`). A limited job goes to `celeriac._core.engine.admission` instead of the backlog, unless
+its durable task has kept its permits from an earlier run (`celeriac._core.engine.kept_permits`). A node that is
+stopping returns all messages to the broker.
 
 This module also tracks which share of the recent jobs must wait for an idle slot, as at-most-once jobs do.
 `celeriac._core.engine.demand` requests fewer messages if that share is large.

@@ -1,16 +1,16 @@
-"""Flow control for several pools on a broker that cannot be searched (see `celeriac._core.engine.search` for the others).
+"""Flow control for several pools on a broker that cannot be searched (see `search.py` for the others).
 
 The pools of a worker take their messages from the same queues, so a claim may bring a message for a pool that is full.
-Most brokers let the node *search*: it claims past such messages, and returns them. On the others, that is too costly.
+Most brokers let the node search past such messages. On the others, that is too costly.
 
 While one pool is full and another has room, the node asks for one message at a time. A message for the full pool
-*blocks* its queue: the node requeues it, and takes only from its other queues until that pool has room.
+*blocks its queue*: the node requeues it, and takes only from its other queues until that pool has room.
 
 A *streak* is a run of consecutive messages that were all for one pool. The longer it is, the more likely the next
 messages are for that pool too, so the node asks for more of them at once.
 
-A pool that starts on demand, and has not started yet, may never get a task. While all other pools are full, the node
-therefore blocks the queue that has filled them for some seconds, and claims for the unused pool only from other queues.
+A dormant pool may never get a task. While all other pools are full, the node therefore blocks the queue that has filled
+them for some seconds, and claims for the unused pool only from other queues.
 
 A pool whose tasks wait for results may need the very tasks behind that message, and a pool whose children cannot start
 may never have room. Such a pool is *stalled*. Its messages block nothing, and return to the broker with a delay.

@@ -8,7 +8,7 @@ or if one of its jobs is *stuck*, which means that the job ignores an interrupt.
 jobs, so its successor is sometimes started earlier, and `replace` is then set to False.
 
 A pool has three lists of children. The `hosts` receive ordinary jobs, and the `spares` are surplus and receive none.
-Each child in `alone` runs one job at a time, for jobs that may have crashed a process.
+Each child in `alone` runs isolated jobs, one at a time.
 """
 
 from __future__ import annotations

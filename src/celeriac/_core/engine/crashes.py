@@ -1,14 +1,13 @@
 """Handling of a child's death: crashed jobs, unstarted jobs and the replacement child.
 
-A *job* is a message that the node has claimed. The jobs that the dead child had not started wait for another child. A
-job that was running has *crashed*. Its message normally returns to the broker with one more crash counted, and becomes
-a dead letter at the crash limit. `_crash` has the exceptions.
+The jobs that the dead child had not started wait for another child. A job that was running has *crashed*. Its message
+normally returns to the broker with one more crash counted, and becomes a dead letter at the crash limit. `_crash` has
+the exceptions.
 
-If a crashed task is to fail, the engine queues its *failure path*: a further job, in which a child calls the task's
-hooks and records the failure without running the body. A child can die in a failure path too.
+If a crashed task is to fail, the engine queues its failure path. A child can die in that too.
 
-A pool is *shared* if one of its children runs several jobs at once. It is then unknown which job has caused a crash, so
-on its last attempt a job is a *suspect*, and runs alone in a child of its own.
+If a child runs several jobs at once (`PoolState.shared`), it is unknown which job has caused a crash. On its last
+attempt, such a job is therefore isolated.
 """
 
 from __future__ import annotations

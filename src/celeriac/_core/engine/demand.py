@@ -3,10 +3,9 @@
 `handle_events` calls `request_messages` after it has assigned the waiting jobs to children. The node should claim
 enough messages to keep its children busy, but no more, because other workers cannot run a message that this node holds.
 
-Each child may hold a number of jobs that is called its *depth* (`celeriac._core.engine.prefetch`). The *capacity* of a
-pool is the number of jobs that would bring all its children to their depth, less the jobs that already wait in the
-node. A request asks for the capacity of all pools that are in use (`celeriac._core.engine.pool_use`).
-The engine does not make one as soon as a single job fits,
+The *capacity* of a pool is the number of jobs that would bring all its children to their depth
+(`celeriac._core.engine.prefetch`), less the jobs that already wait in the node. A request asks for the capacity of all
+pools that are in use (`celeriac._core.engine.pool_use`). The engine does not make one as soon as a single job fits,
 because larger batches cost fewer requests. It waits until a slot is idle, or until a child holds less than half of its
 depth or too few jobs to stay busy while a distant broker answers.
 
@@ -18,8 +17,8 @@ Two cases reduce the request:
 - An at-most-once job is acknowledged before it starts, so it must wait for an idle slot and cannot be queued in a
   child. The larger the share of such jobs among recent messages, the fewer messages are requested.
 - In a worker with several pools, a claim may return messages for a pool that is full. If the broker allows it, the node
-  *searches*: it sets those messages aside and claims the ones behind them (`celeriac._core.engine.search`). Otherwise
-  it stops claiming from that queue for a while (`celeriac._core.engine.blocked_queues`).
+  searches past those messages (`celeriac._core.engine.search`). Otherwise it stops claiming from that queue for a while
+  (`celeriac._core.engine.blocked_queues`).
 """
 
 from __future__ import annotations
@@ -51,10 +50,7 @@ class _Room(Struct, frozen=True, gc=False):
     idle_slots: int
     """The number of additional jobs that fit in idle slots."""
     needs_refill: bool
-    """Whether a claim is due: a slot is idle, or a child holds less than half of its depth or less than its lead.
-
-    The *lead* is the number of queued jobs that keep a child's slots busy while a distant broker answers.
-    """
+    """Whether a claim is due: a slot is idle, or a child holds less than half of its depth or less than its lead."""
 
 
 def request_messages(state: EngineState, now: Now, out: EngineOutput) -> None:
@@ -110,8 +106,8 @@ def request_messages(state: EngineState, now: Now, out: EngineOutput) -> None:
 def _request_without_search(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Request messages for several pools, as `celeriac._core.engine.blocked_queues` describes.
 
-    A *dormant* pool starts its children only when its first task arrives. For its sake, the node asks for a message
-    even if all other pools are full, but for a while not from the queue that has filled them.
+    For the sake of a dormant pool, the node asks for a message even if all other pools are full, but for a while not
+    from the queue that has filled them.
     """
     rooms: list[_Room] = []
     has_unused_pool = False

@@ -1,13 +1,12 @@
 """The assignment of waiting jobs to the children that will run them.
 
-A *job* is a message that the node has claimed. It waits in the *backlog* of its pool until `handle_events` calls
-`dispatch_backlog`, which happens in every pass in which the backlog is not empty, unless the idle slots are being kept
-for jobs with limits. The result is one `RunJobs` effect for each child that gets jobs.
+A job waits in the backlog of its pool until `handle_events` calls `dispatch_backlog`, which happens in every pass in
+which the backlog is not empty, unless the idle slots are being kept for jobs with limits. The result is one `RunJobs`
+effect for each child that gets jobs.
 
-A *slot* is a child's capacity for one running job. Jobs go to idle slots first, one to each child in turn and beginning
-with the child that has the least load. The remaining jobs are *prefetched*: they are queued in busy children, up to
-each child's *depth* (`celeriac._core.engine.prefetch`). Until such a job starts, the node can *recall* it, which means
-asking the child to return it.
+Jobs go to idle slots first, one to each child in turn and beginning with the child that has the least load. The
+remaining jobs are prefetched: they are queued in busy children, up to each child's depth
+(`celeriac._core.engine.prefetch`). Until such a job starts, the node can recall it.
 
 Some jobs must not start before the broker knows of it. An at-most-once job has to be acknowledged first, and a job that
 may have crashed a worker has to have its start recorded. The broker then regards the job as started, so it must not
@@ -157,7 +156,7 @@ def _ask_broker(state: EngineState, job: InFlightJob, out: EngineOutput) -> None
 def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: EngineOutput) -> None:
     """Run the jobs that the broker has acknowledged early or recorded as starting, and drop the stale ones.
 
-    A job is *stale* if the broker has answered that this node no longer holds its message.
+    A job is dropped if the broker has answered that this node no longer holds its message.
     """
     for receipt in event.stale:
         job = state.confirming.pop(receipt, None)

@@ -2,13 +2,11 @@
 
 After the grace period, running jobs are interrupted and have `UNWIND_WAIT_S` before their children are killed.
 
-A *failure path* is a job in which a child only calls the hooks of a task and records how it has ended, without running
-the body. An interrupted task that cannot return to the broker needs one, so failure paths may run until `EXIT_WAIT_S`
+An interrupted task that cannot return to the broker needs a failure path, so failure paths may run until `EXIT_WAIT_S`
 after the grace period.
 
-A job is *confirming* while it waits for the broker to confirm its early acknowledgement or the record of its start. It
-has a slot in a child, but has not been sent to that child. The node waits for such confirmations until `CONFIRM_WAIT_S`
-after the grace period.
+A confirming job has a slot in a child, but has not been sent to that child. The node waits for the broker's
+confirmation until `CONFIRM_WAIT_S` after the grace period.
 """
 
 from __future__ import annotations

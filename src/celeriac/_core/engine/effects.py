@@ -4,16 +4,8 @@ The engine makes the node's decisions, but does no I/O. `celeriac._core.engine.h
 a list of the immutable values of this module, and the node's loop (`celeriac.worker.node.loop`) carries them out in
 order. If an effect has an answer, that arrives in a later pass as one of the events in `celeriac._core.engine.events`.
 
-A *job* is a message that the node has claimed and not yet settled. In all effects, `seq` is the number of a job and
-`child` is the number of a child. A *settlement* holds what is committed for one message: the *verdict* (acknowledge,
-release or bury it), the result records, and the *follow-ups*, which are new messages such as a retry or the next step
-of a chain. `celeriac._core.engine.state` defines the engine's other terms.
-
-Several effects concern cluster-wide limits, which the state store enforces. A *bucket* is the record of one such limit
-for one key. A *token* is the right to one start under a rate limit, and a *permit* is the right to one run under a
-concurrency limit. A *permit* consists of the tokens and permits that one job needs. Permits normally belong to the
-node, but a durable task can *keep* them from one run to the next. Its `holder` is the name under which the store
-records them.
+In all effects, `seq` is the number of a job and `child` is the number of a child. In those for the permits that a
+durable task keeps from one run to the next, `holder` is the name under which the state store records them.
 """
 
 from __future__ import annotations
@@ -158,7 +150,7 @@ class ReleasePermits(Struct, frozen=True, gc=False):
 
 
 class ReturnTokens(Struct, frozen=True, gc=False):
-    """Give unused tokens of rate limits back to the state store, so that the next start need not wait for an interval."""
+    """Give unused rate tokens back to the state store, so that the next start need not wait for an interval."""
 
     tokens: tuple[RateToken, ...]
 

@@ -5,14 +5,8 @@ everything that it learns from the broker, its children, signals and remote cont
 module. It passes them to `celeriac._core.engine.handling.handle_events` in batches, in the order in which they
 occurred. The engine answers with the effects in `celeriac._core.engine.effects`.
 
-A *job* is a message that the node has claimed and not yet settled with the broker. In all events, `seq` is the number
-that the engine has given to a job, and `child` is the number that it has given to a child. A *slot* is a child's
-capacity for one running job. `celeriac._core.engine.state` defines the engine's other terms.
-
-Several events concern cluster-wide limits, which the state store enforces. A *bucket* is the record of one such limit
-for one key. A *token* is the right to one start under a rate limit, and a *permit* is the right to one run under a
-concurrency limit. A *permit* consists of the tokens and permits that one job needs. Permits normally belong to the
-node, but a durable task can *keep* them from one run to the next.
+In all events, `seq` is the number that the engine has given to a job, and `child` is the number that it has given to a
+child.
 """
 
 from __future__ import annotations
@@ -254,7 +248,7 @@ class BucketAnswer(Struct, frozen=True, gc=False):
     due_at: float = -inf
     """When the rate alone allows asking again. It applies instead of `retry_at` if the node releases a permit."""
     holder_lanes: frozenset[str] = frozenset()
-    """The lanes (parts of a queue) that hold the message of a durable task which has kept a permit in this bucket.
+    """The lanes that hold the message of a durable task which has kept a permit in this bucket.
 
     The node must go on claiming from them, because the permit is not freed before that message has run.
     """
@@ -268,7 +262,7 @@ class PermitsAnswered(Struct, frozen=True, gc=False):
     starts: tuple[float, ...] = ()
     """One start time, in POSIX seconds, for each permit that was granted."""
     rare_tokens: tuple[RateToken, ...] = ()
-    """The tokens of the last permit that close their buckets for long. They are given back if no job uses the permit."""
+    """The rare tokens of the last permit. They are given back if no job uses the permit."""
 
 
 class KeptPermitsFound(Struct, frozen=True, gc=False):

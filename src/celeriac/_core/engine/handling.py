@@ -1,14 +1,12 @@
 """The entry point of the engine, which makes a worker's decisions: `handle_events(state, events, now) -> effects`.
 
-In a worker, the *node* claims messages from the broker, and its *children* run the tasks. The *engine* is the part of
-the node that decides what to do: which child runs which task, how many messages to claim, and what becomes of a task
-whose child has died. It does no I/O and reads no clock, so it can be tested with any order of events and without a
-worker.
+In a worker, the node claims messages from the broker, and its children run the tasks. The engine is the part of the
+node that decides what to do: which child runs which task, how many messages to claim, and what becomes of a task whose
+child has died. It does no I/O and reads no clock, so it can be tested with any order of events and without a worker.
 
-The node's loop (`celeriac.worker.node.loop`) describes what has happened as *events* (`celeriac._core.engine.events`)
-and passes a batch of them to `handle_events`. `handle_events` updates the engine's state and returns *effects*
-(`celeriac._core.engine.effects`), which are instructions that the node carries out in order.
-`celeriac._core.engine.state` defines the terms that all modules of the engine use, such as job, slot and backlog.
+The node's loop (`celeriac.worker.node.loop`) describes what has happened as events (`celeriac._core.engine.events`) and
+passes a batch of them to `handle_events`. That updates the engine's state and returns effects
+(`celeriac._core.engine.effects`), which the node carries out in order.
 
 One pass does the following:
 
@@ -19,8 +17,8 @@ One pass does the following:
 5. If the node is stopping, it advances the shutdown (`celeriac._core.engine.drain`).
 
 Between passes, the node waits for events, but no longer than until `EngineState.wake_at`. When that time has come, the
-node passes a `Tick`. Children send no message when they start a job. They only note it in shared memory, the *slot
-table*, so the node reads that table before each `Tick` and reports the new starts as `JobStarted`.
+node passes a `Tick`. Children send no message when they start a job. They only note it in the slot table, so the node
+reads that table before each `Tick` and reports the new starts as `JobStarted`.
 """
 
 from __future__ import annotations
@@ -66,9 +64,10 @@ from celeriac._core.engine.events import (
     TimeLimitsChanged,
 )
 from celeriac._core.engine.limits import apply_limits, on_overrides, on_pauses, on_permits, on_rate_limit
+from celeriac._core.engine.overruns import check_overruns
 from celeriac._core.engine.pool_size import dispatch_isolated, on_resize, start_dormant_pool
 from celeriac._core.engine.pool_use import on_tasks_seen
-from celeriac._core.engine.prefetch import check_overruns, on_prefetch, update_prefetch
+from celeriac._core.engine.prefetch import on_prefetch, update_prefetch
 from celeriac._core.engine.running import (
     ALARMS_MANY,
     fire_alarms,

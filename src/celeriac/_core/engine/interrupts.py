@@ -1,8 +1,8 @@
 """Time limits and interruption of running jobs.
 
-The engine interrupts a *job* (a claimed message) at a time limit, on a revocation, at a shutdown, or because its lease
-is lost. The task only sees an exception, so the engine notes in `job.final` the state with which the job is to end. A
-job may ignore an interrupt, so most interrupts also set a `KILL` alarm, which is a timer for killing the child.
+The engine interrupts a job at a time limit, on a revocation, at a shutdown, or because its lease is lost. The task only
+sees an exception, so the engine notes in `job.final` the state with which the job is to end. A job may ignore an
+interrupt, so most interrupts also set a `KILL` alarm, at which the child is killed.
 """
 
 from __future__ import annotations

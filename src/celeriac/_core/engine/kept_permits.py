@@ -1,22 +1,21 @@
 """When a durable task keeps its permits under concurrency limits, and when it gives them up.
 
-A *permit* is the share of a concurrency limit that one run takes, and a *bucket* is the record in the state store that
-counts the permits of one limit and key. A permit normally belongs to the node, and is released when the run ends. Users
-rely on such a limit as a lock, however, and a durable task can consist of several runs.
+A permit normally belongs to the node, and is released when the run ends. Users rely on a concurrency limit as a lock,
+however, and a durable task can consist of several runs.
 
-A durable task therefore gives up its permits only where it waits or ends. Its run may *pause*, which means that it ends
-by itself, to go on at once in a new message, the *continuation*. A run may also be interrupted, and then be repeated.
-In both cases the permits pass from the node to the task (`celeriac._core.limits.kept_permits`). That is written before
-the message returns to the broker.
+A durable task therefore gives up its permits only where it waits or ends. Its run may also *pause itself*, which means
+that it ends to go on at once in a continuation. Or the run may be interrupted, and then be repeated. In both cases the
+permits pass from the node to the task (`celeriac._core.limits.kept_permits`). That is written before the message
+returns to the broker.
 
 When such a message arrives, its job waits in `EngineState.resuming` while the node looks for the permits. If they are
-there, the job is a *holder*: it runs like a job without limits, and the node renews the permits. Otherwise it waits for
-its limits like any other.
+there, the job is a permit holder: it runs like a job without limits, and the node renews the permits. Otherwise it
+waits for its limits like any other.
 
-Other calls wait for those permits, often in a lane (a part of the queue) that nodes *skip*, which means that they do
-not claim from it. The task's message must not be stuck behind those calls, because only its run frees the permits:
+Other calls wait for those permits, often in a lane that nodes skip. The task's message must not be stuck behind those
+calls, because only its run frees the permits:
 
-- On a broker without lanes the waiting calls are *deferred* (returned with a delay), so every message reaches a node.
+- On a broker without lanes the waiting calls are deferred, so every message reaches a node.
 - With lanes, the continuation of a pause goes to a lane that no node skips.
 - An interrupted message has to stay in its lane, because a move would erase its count of crashes. When the state store
   refuses a node a permit, it names that lane. The node then goes on claiming from it, and defers the other calls in it.

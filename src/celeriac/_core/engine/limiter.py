@@ -1,19 +1,8 @@
 """The state that a node keeps for limited tasks.
 
 A `Limiter` is the line of one task's jobs with equal keys. It has a `Bucket` for each cluster-wide limit of the task,
-which the limiters of other tasks and keys may share. A *bucket* is the record in the state store that enforces one
-such limit for one key.
-
-These terms are used (`celeriac._core.engine.limits` and `celeriac._core.engine.admission` have the rules):
-
-- A *token* is the right to one start under a rate limit, and a *permit* is the right to one run under a concurrency
-  limit. A *permit* consists of the tokens and permits that one job needs from all its buckets.
-- A *reserve* consists of further permits, beyond those for the idle slots, so that limited jobs can be prefetched.
-- The node *holds* the jobs that it expects to start soon. A *ticket* is a job's number in the line of its limiter.
-- The other messages wait in *lanes*, which are parts of a queue. The node *skips* a limiter's lanes, which means that
-  it leaves them out of its claims, until the limiter has room again and *refills*. On a broker without lanes, the
-  messages are *deferred*: they return to the broker with a delay.
-- An *override* is a change that an operator has made to a limit.
+which the limiters of other tasks and keys may share. `celeriac._core.engine.limits` and
+`celeriac._core.engine.admission` have the rules.
 """
 
 from __future__ import annotations
@@ -363,10 +352,10 @@ class LimitState:
         tasks do not take the idle slot before each answer of a slow store.
         """
         self.rare_tokens: dict[int, tuple[RateToken, ...]] = {}
-        """The granted tokens that are too valuable to lose, by the sequence number of the job that has the permit.
+        """The rare tokens that were granted, by the sequence number of the job that has the permit.
 
-        A token is *rare* if ``cost * interval_s >= RARE_S``, which is 2 seconds. Under a rate of one start a minute, an
-        unused token would waste a minute. The entry is removed when the job starts. If the job loses its permit or
+        These are the ones with ``cost * interval_s >= RARE_S``, which is 2 seconds. Under a rate of one start a minute,
+        an unused token would waste a minute. The entry is removed when the job starts. If the job loses its permit or
         leaves the line instead, `celeriac._core.engine.limits` gives the tokens back to their buckets.
         """
         self.permits: dict[int, tuple[Bucket, ...]] = {}

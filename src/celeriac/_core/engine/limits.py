@@ -9,21 +9,7 @@ worker, which has no earlier start to wait for. The key's next job then waits un
 job that is only under concurrency limits, once it has its permits (`celeriac._core.engine.reserve`).
 
 A job under cluster-wide limits also needs a permit from the state store (`RequestPermits`), which covers all of them.
-
-These terms are used:
-
-- A *limiter* is the waiting line of one task's jobs with equal keys. A *ticket* is a job's number in that line.
-- A *bucket* is the record in the state store that enforces one cluster-wide limit for one key.
-- A *token* is the right to one start under a rate limit. A *rare token* closes its bucket for at least `RARE_S`, and so
-  is given back if no job uses it.
-- A *permit* is the right to one run under a concurrency limit. It is held until the job leaves the node. A *slot*, in
-  contrast, is the room for one running job in a child of this node.
-- A *permit* lets one job start. It consists of the tokens and permits that the job needs from all its buckets.
-- A *reserve* consists of further permits, beyond those for the idle slots, which are requested for jobs to prefetch.
-- A *holder* is a job that needs no permit, because its durable task has kept its permits from an earlier run.
-- A bucket is *scarce* if it has recently allowed no further start. Its *crowd* is the number of limiters that hold jobs
-  which wait for it.
-- A *lane* is a part of a queue. On a broker that has lanes, the messages that the node does not hold wait in them.
+Under a concurrency limit, the permit is kept until the job leaves the node. A permit holder needs no new one.
 """
 
 from __future__ import annotations

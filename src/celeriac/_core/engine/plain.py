@@ -2,14 +2,14 @@
 
 Most messages need no decision of their own. They are delivered for the first time, are not revoked, have no expiry and
 belong to no workflow. Their task is acknowledged after its run, and uses no feature such as a rate limit or uniqueness.
-Such a message, and the job that stands for it in the engine, is called *plain*. For a very short task, checking each
-feature for each message would be a large part of the cost, so plain jobs take a shorter path:
+Such a message, and the job that stands for it in the engine, is plain. For a very short task, checking each feature for
+each message would be a large part of the cost, so plain jobs take a shorter path:
 
 - `celeriac._core.engine.arrivals.on_delivered` calls `split_claim`, and queues consecutive plain jobs together.
 - The child decodes their headers only if something reads them (`celeriac.worker.child.execute.JobSlot`).
 - `celeriac._core.engine.running.on_succeeded` acknowledges many of their successes in one event.
 
-Only the way to a success is shorter. A plain job is an ordinary `InFlightJob` in the usual places, so the code that
+Only the way to a success is shorter. A plain job is an ordinary `InFlightJob` in the usual lists, so the code that
 handles a crash, a revocation or a time limit treats it like any other job.
 
 The task options that a plain job may have are an allow-list, `PLAIN_OPTIONS`. A task that uses a newly added option

@@ -4,12 +4,11 @@ In a pool with one slot per process, a job that waits for another task's result 
 child is started. When the job resumes, one child becomes a spare: it gets no more jobs, and exits unless it is needed
 again soon.
 
-A pool has three lists of children. The `hosts` receive ordinary jobs, and the `spares` receive none. The children in
-`alone` each run one *suspect* job at a time, which is a job that may have crashed a process with several jobs. A pool
-whose children run several jobs at once is *shared*, and needs no extra children for jobs that wait.
+A pool whose children run several jobs at once (`PoolState.shared`) needs no extra children for jobs that wait. Isolated
+jobs get children of their own. `celeriac._core.engine.children` describes a pool's three lists of children.
 
 A host counts toward the size of its pool while `ChildState.replace` is true. That is false once the child is to exit
-without a successor, or its successor has been started. A *dormant* pool has no children until its first task arrives.
+without a successor, or its successor has been started.
 """
 
 from __future__ import annotations

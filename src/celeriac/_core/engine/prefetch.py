@@ -1,43 +1,42 @@
-"""The decision of how many jobs each child holds ahead of time, and the recall of jobs that wait for too long.
+"""The depth of each child: how many jobs it holds, running and queued together.
 
 A child that got its next job only after finishing the previous one would be idle during every request to the broker.
-The node therefore *prefetches*: it queues further jobs (claimed messages) in a child whose slots are all busy. A slot
-is the capacity for one running job. Prefetching too much is harmful as well, because a job that is queued behind a long
-one waits while other children or workers may be idle.
+The node therefore queues further jobs in a child whose slots are all busy. Prefetching too much is harmful as well,
+because a job that is queued behind a long one waits while other children or workers may be idle.
 
-The number of jobs that a child may hold, running and queued together, is its *depth*. This module sets the depth.
-`celeriac._core.engine.dispatch` fills the children up to it, and `celeriac._core.engine.demand` requests the messages
-for that.
+This module sets the depth. `celeriac._core.engine.dispatch` fills the children up to it, and
+`celeriac._core.engine.demand` requests the messages for that. If a depth proves too large,
+`celeriac._core.engine.overruns` takes the queued jobs back.
 
-By default, the depth adapts to the speed of the jobs. A new child gets one job for each slot. After every pass in which
-a child has finished jobs, `handle_events` calls `update_prefetch`. It updates the child's average time per job, and
-sets the depth to the number of jobs that the child finishes in `EnginePolicy.reserve_s`, which is about a tenth of a
-second. For example, a child with one slot holds 100 jobs that take 1 ms each, but only one job that takes a second. The
-depth at most doubles in one update. It never exceeds `EnginePolicy.depth_max`, unless the child has more slots than
-that.
+By default, the depth adapts to the speed of the jobs. After every pass in which a child has finished jobs,
+`update_prefetch` updates the child's average time per job. The usual depth is the number of jobs that the child
+finishes in `EnginePolicy.reserve_s`, which is about a tenth of a second. For example, a child with one slot holds 100
+jobs that take 1 ms each, but only one job that takes a second.
 
-A tenth of a second of work may not be enough if the broker is far away. A *refill* is the time that it takes to commit
-an outcome and receive the next message. If a refill is slow, the depth also covers the jobs that the child starts
-during two refills. These extra jobs are the child's *lead*. A child gets no lead if its jobs are much longer than a
-refill, or if its usual depth is large enough anyway.
+That may not be enough if the broker is far away. The *refill time* is how long it takes to commit an outcome and
+receive the next message. A child's *lead* is the number of queued jobs that keep its slots busy meanwhile.
 
-The average can be wrong, as when a slow task follows many fast ones. `handle_events` therefore calls `check_overruns`
-on a timer. A child *overruns* if it has finished no job for `EnginePolicy.overrun_s`. The engine then *recalls* the
-queued jobs, which means that it asks the child to return them. It does the same if a job has been queued for twice
-`reserve_s`. Both times are longer for a child with a lead. A returned job goes to another child or, if none has room in
-time, back to the broker.
-
-If the user has set `worker_prefetch_multiplier`, the depth is fixed at that many jobs for each slot. Jobs are still
-recalled from a child that overruns, but they then wait in the node instead of returning to the broker.
+| Case | Rule | Reason |
+|---|---|---|
+| The child is new. | It gets one job for each slot. | Its jobs may be long. |
+| Jobs have become slower. | The average follows by `_SLOWER`. | Queued jobs would wait. |
+| Jobs have become faster. | It follows by `_FASTER`, and the depth at most doubles. | The next job may be long again. |
+| Jobs are very short. | The depth ends at `depth_max`, or at the number of slots. | That bounds memory. |
+| A commit was slow. | That time does not count as the jobs' time. | Slow brokers would get the smallest batches. |
+| The same, with large payloads. | Their size counts, at `_BYTES_PER_S`. | That bounds memory. |
+| The refill time exceeds `_NEAR_S`. | The depth covers a lead for `REFILLS_AHEAD` refills. | Slots would be idle. |
+| The same, with long jobs. | From `_LONG_JOB_REFILLS` on, there is no lead. | Another worker may be free sooner. |
+| The same, with short jobs. | There is no lead if half of the usual depth covers it. | Claims would be smaller. |
+| `worker_prefetch_multiplier` is set. | The depth is that many jobs for each slot. | The user has fixed it. |
+| That setting is 0. | The depth is `depth_max`. | That bounds memory. |
+| User code has set a count. | The default pool holds `prefetch_count` messages. | The user has fixed it. |
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import islice
 from math import ceil, inf
 
-from celeriac._core.engine.dispatch import queued_jobs, recall
 from celeriac._core.engine.events import Now, PrefetchChanged, RunReport
 from celeriac._core.engine.state import EPSILON_S, ChildState, EngineOutput, EngineState, InFlightJob
 from celeriac._core.model.message import Message
@@ -48,13 +47,11 @@ _SLOWER = 0.5
 """The weight of the newest measurement in the average if jobs have become slower."""
 _FASTER = 0.25
 """The weight if they have become faster. A slowdown counts more, because it delays the queued jobs."""
-_WAIT_FACTOR_MAX = 2.0
-"""A job that is queued in a child for this multiple of `reserve_s` shows that the estimate was wrong."""
 _BYTES_PER_S = 20_000_000
 """The speed that is assumed for arguments and results, so that a slow broker does not fill the node with large ones."""
 _NEAR_S = 0.005
 """A broker that refills a slot within this time needs no lead."""
-_REFILLS_AHEAD = 2
+REFILLS_AHEAD = 2
 """A job that ends during one request to the broker is replaced only by the next request."""
 _LONG_JOB_REFILLS = 20
 """A job that runs for this many refills loses little by waiting for one, and another worker may be free much sooner."""
@@ -135,60 +132,10 @@ def _set_depth(state: EngineState, child: ChildState, average_s: float) -> None:
     average_s = max(average_s, EPSILON_S)
     lead = 0
     if state.refill_s > _NEAR_S and average_s * child.slots < _LONG_JOB_REFILLS * state.refill_s:
-        lead = ceil(_REFILLS_AHEAD * state.refill_s / average_s)
-    reserve = state.policy.reserve_s / average_s
-    if child.slots + lead <= reserve / 2:
-        lead = 0  # a refill at half of the reserve comes in time, and makes larger batches
-    wanted_depth = max(reserve, child.slots + lead)
+        lead = ceil(REFILLS_AHEAD * state.refill_s / average_s)
+    usual_depth = state.policy.reserve_s / average_s
+    if child.slots + lead <= usual_depth / 2:
+        lead = 0  # a refill at half of the usual depth comes in time, and makes larger batches
+    wanted_depth = max(usual_depth, child.slots + lead)
     child.depth = max(child.slots, int(min(wanted_depth, child.depth * 2, state.policy.depth_max)))
     child.lead = min(lead, child.depth - child.slots)
-
-
-def _allowance_s(state: EngineState, child: ChildState) -> float:
-    """Return the extra seconds before jobs are recalled from a child with a lead, whose jobs are meant to wait."""
-    if not child.lead:
-        return 0.0
-    return _WAIT_FACTOR_MAX * (_REFILLS_AHEAD * state.refill_s + (child.avg_s or 0.0))
-
-
-def check_overruns(state: EngineState, now: Now, out: EngineOutput) -> None:
-    """Find children whose jobs run longer than expected, and recall the jobs queued behind those."""
-    now_s = now.monotonic
-    overrun_s = state.policy.overrun_s
-    for child in state.children.values():
-        if child.check_at > now_s + EPSILON_S:
-            continue
-
-        job_count = len(child.in_flight)
-        allowance_s = _allowance_s(state, child)
-        if not job_count:
-            child.check_at = inf
-        elif now_s - child.progress_at >= overrun_s + allowance_s - EPSILON_S:
-            # The child has finished no job for too long.
-            child.blocked = job_count >= child.slots
-            recall_queued(state, child, now_s, out)
-            # A job has no time limit until it is seen to start. The node checks for starts before each Tick.
-            if child.seen < min(job_count, child.slots):
-                child.check_at = now_s + overrun_s
-            else:
-                child.check_at = inf
-        else:
-            # The child makes progress, but its first queued job may still have waited for too long.
-            first_queued = next(islice(child.in_flight.values(), child.slots, None), None)
-            wait_max_s = _WAIT_FACTOR_MAX * state.policy.reserve_s + allowance_s
-            if first_queued is not None and now_s - first_queued.sent_at >= wait_max_s - EPSILON_S:
-                recall_queued(state, child, now_s, out)
-            child.check_at = min(child.progress_at + allowance_s, now_s) + overrun_s
-
-
-def recall_queued(state: EngineState, child: ChildState, now_s: float, out: EngineOutput) -> None:
-    """Recall the jobs that are queued behind a child's running jobs."""
-    jobs = queued_jobs(child)
-    if not jobs or child.killed:
-        return
-    if not state.pinned:
-        requeue_at = max(now_s, child.progress_at + state.policy.hand_back_s)
-        for job in jobs:
-            if not job.is_failure_path and not job.acked:
-                job.requeue_at = requeue_at
-    recall(child, jobs, out)

@@ -1,4 +1,4 @@
-"""The *reserve*: permits under a concurrency limit that a node takes for prefetched jobs, so that one request serves many.
+"""The reserve of permits that a node takes for prefetched jobs, so that one request to the state store serves many.
 
 The node asks for a reserve together with the permits for its idle slots, and `_core/limits/buckets.py` decides how much
 of it the cluster can spare. If the jobs turn out to be long, they are recalled like any prefetched job, and give their

@@ -1,17 +1,15 @@
 """The engine's handlers for what happens to a job after it has been sent to a child.
 
-A *job* is a message that the node has claimed and not yet settled. `handle_events` calls the functions of this module
-for the following events. The death of a child is handled in `celeriac._core.engine.crashes`.
+`handle_events` calls the functions of this module for the following events. The death of a child is handled in
+`celeriac._core.engine.crashes`.
 
-- A job starts (`on_started`). Children only note a start in shared memory, which the node reads from time to time, so
-  most short jobs are never *seen to start*. For one that is, the engine sets *alarms*, which are the timers for its
-  time limits. `fire_alarms` interrupts the job when one is due, and has the child killed if a job ignores a hard
-  interrupt.
-- A job finishes (`on_finished`, or `on_succeeded` for many plain jobs). The engine normally *settles* it as the child
-  has reported: the result, the follow-up messages and the acknowledgement are committed together. A unique or
-  debounced call that the child has only compared with equal ones, and that is to run, is queued again to run.
-- A child returns jobs that it has not started (`on_returned`), usually because the engine has *recalled* them. They
-  wait for a child again, or return to the broker.
+- A job starts (`on_started`). For a job that is seen to start, the engine sets the alarms of its time limits.
+  `fire_alarms` interrupts the job when one is due, and has the child killed if a job ignores a hard interrupt.
+- A job finishes (`on_finished`, or `on_succeeded` for many plain jobs). The engine normally settles it as the child has
+  reported: the result, the follow-up messages and the acknowledgement are committed together. A unique or debounced
+  call that the child has only compared with equal ones, and that is to run, is queued again.
+- A child returns jobs that it has not started (`on_returned`), usually because the engine has recalled them. They wait
+  for a child again, or return to the broker.
 - A task is revoked or terminated, or its time limits are changed (`on_cancelled`, `on_terminated_to_keep`,
   `on_limits`).
 - The node loses its lease on a message, so that another worker may run it (`on_lease_lost`). The job is stopped, and
@@ -20,8 +18,7 @@ for the following events. The death of a child is handled in `celeriac._core.eng
 
 The engine does not always accept a child's report. If the node has interrupted a job, the task only sees an exception,
 and the child reports FAILURE or RETRY. The engine knows the cause, such as a time limit or a shutdown, and ends the job
-accordingly. Unless the message returns to its queue, that takes a *failure path*: a second job in which a child calls
-the hooks and records the final state without running the body (`celeriac._core.engine.settle`).
+accordingly. Unless the message returns to its queue, that takes a failure path (`celeriac._core.engine.settle`).
 """
 
 from __future__ import annotations
@@ -448,7 +445,6 @@ def on_cancelled(state: EngineState, event: TasksCancelled, now: Now, out: Engin
 def _note_if_revoked(job: InFlightJob, ids: set[str]) -> bool:
     """Return whether the job's id, or that of one of its ancestors, is among the revoked `ids`.
 
-    The *ancestors* of a job are the calls for which it runs, such as its workflow or a durable task that has called it.
     Revoked ancestors are also added to `revoked_ancestors` in the job's delivery.
     """
     delivery = job.arrival.delivery

@@ -1,28 +1,26 @@
 """Flow control for several pools that share one message request.
 
 The pools of a worker take their messages from the same queues, so the messages for a full pool may be in front of those
-for an idle one. The node then *searches*: it claims further messages, and *sets aside* those for the full pool. Such a
+for an idle one. The node then searches: it claims further messages, and sets aside those for the full pool. Such a
 message is held briefly and then returned without penalty to its position in the queue, where other nodes can take it at
 once. A search therefore reaches only as far as the number of messages that the node may hold. The node searches only
 for the pools that are in use (`celeriac._core.engine.pool_use`).
 
-A *budget*, which refills over time, says how many messages may be set aside. The node never requests more messages than
-it could set aside, and starts a search only when the budget is full. It does not search while the full pools take
-messages faster than the budget refills, because the queue then advances faster without a search.
+The *search budget*, which refills over time, says how many messages may be set aside. The node never requests more
+messages than it could set aside, and starts a search only when the budget is full. It does not search while the full
+pools take messages faster than the budget refills, because the queue then advances faster without a search.
 
-A *limited* job, which has a rate limit or a concurrency limit, waits in `state.limited` and not in its pool's backlog.
-When a job of the backlog is set aside, the pool's limited jobs that arrived after it and have no permit are set aside
-too (`_requeue_limited_behind`). Suppose that the ordinary job A arrives before the limited job B, and only A went back.
-B would then get the next idle slot. Each search would repeat that, and the pool would run only limited jobs.
+A limited job waits in `state.limited` and not in its pool's backlog. When a job of the backlog is set aside, the pool's
+limited jobs that arrived after it and have no permit are set aside too (`_requeue_limited_behind`). Suppose that the
+ordinary job A arrives before the limited job B, and only A went back. B would then get the next idle slot. Each search
+would repeat that, and the pool would run only limited jobs.
 
-A queue may be divided into *lanes*, such as one for each tenant. The broker serves them in turn, so one round reaches
-the first message of each. If the backlog is in lanes that hold only the tasks of one pool, a search therefore claims
-only about one round (`LaneSearch`).
+A queue may be divided into lanes, such as one for each tenant. The broker serves them in turn, so one round reaches the
+first message of each. If the backlog is in lanes that hold only the tasks of one pool, a search therefore claims only
+about one round (`LaneSearch`).
 
-In any worker, also with one pool, `requeue_overdue` hands back the jobs that have found no slot in time. Two kinds of
-job are requeued in their own way. A *suspect* may have crashed a child, and so waits for a process of its own
-(`EngineState.needs_isolation`). A *failure path* is a job that only ends its task in a final state, without running the
-body.
+In any worker, also with one pool, `requeue_overdue` hands back the jobs that have found no slot in time. Isolated jobs,
+which wait for a process of their own, and failure paths are requeued in their own way (`_requeue`).
 """
 
 from __future__ import annotations

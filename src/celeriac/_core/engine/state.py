@@ -4,49 +4,10 @@ The node creates one `EngineState` at its start and passes it to every call of
 `celeriac._core.engine.handling.handle_events`. The state is mutable data without I/O. While the node runs, only the
 engine changes it, although other parts of the node read it.
 
-The modules of the engine use these terms:
-
-- A *job* is a message that this node has claimed from the broker and has not yet settled (`InFlightJob`). To *settle* a
-  message is to tell the broker what becomes of it. The *verdict* says what that is: the message is acknowledged,
-  released to its queue, or buried as a dead letter.
-- A *child* is a process that runs jobs (`ChildState`), and a *pool* is a group of children of one kind (`PoolState`).
-- A *slot* is a child's capacity for one running job. A prefork child has one slot, and a child with threads or
-  coroutines has many.
-- A job is *prefetched* if it is queued in a child whose slots are all busy. Until it starts, the node can *recall* it,
-  which means asking the child to return it.
-- The *backlog* of a pool holds the jobs that are not in any child. A job that waits there for too long is *handed
-  back*: its message returns to the broker unstarted, so that another worker can take it.
-- A job is *seen to start* when the node learns that it is running, usually from shared memory. The node looks only from
-  time to time, so most short jobs finish without having been seen to start.
-- A *final state* is the state that a task is given when no run reports one, as after a crash, a hard time limit or a
-  revocation (`FinalState`).
-- A *failure path* is a job that ends a task in a final state. A child skips the task's body, calls its hooks and error
-  callbacks, and encodes the result. It is needed because the node runs no task code.
-- A task is *linked* if its message may have callbacks, a chain or a chord, so that other tasks depend on how it ends.
-- An *at-most-once* job (``acks_late=False``) is acknowledged before it starts, and waits until the broker has confirmed
-  that.
-- A *limited* job belongs to a task with a rate limit or a concurrency limit (`celeriac._core.engine.limits`).
-- A *suspect* job may have crashed a process that ran several jobs, and must now run alone
-  (`EngineState.needs_isolation`).
-
-These terms concern lanes and limits:
-
-- A *lane* is the part of a queue that holds the calls with one key, such as those of one tenant.
-- A *permit* is the share of a concurrency limit that one run takes. A *permit* is the state store's permission to start
-  one job under cluster-wide limits, and includes the job's permits.
-- A *reserve* consists of further permits that the node requests, so that it can prefetch limited jobs too.
-- A durable task has *kept permits* if its permits stay with it from one run to the next, as after an interruption. A
-  job is *resuming* while the node asks the state store whether the job's task has such permits.
-
-A worker with several pools takes the messages for all of them from the same queues, so the messages for a full pool may
-be in front of those for an idle one. If the broker allows it, the node then *searches*: it claims further messages, and
-*sets aside* those for the full pool, which means that it holds them briefly and hands them back. Setting a message
-aside is also called a *deferral*, and a budget limits how often it happens (`celeriac._core.engine.search`). On other
-brokers, the node *blocks* the queue: it stops claiming from it for a while (`celeriac._core.engine.blocked_queues`).
-
-Each job is always in exactly one location: in a child, in the backlog or among the suspects of its pool, or in the line
-of limited or resuming jobs. The only other location is `EngineState.confirming`. It lists the jobs that wait for a
-confirmation from the broker, and keeps such a job if the child that has reserved a slot for it is gone.
+Each job is always in exactly one location: in a child, in the backlog or among the isolated jobs of its pool, in the
+line of limited jobs, or among the resuming ones, whose durable task may have kept permits. The only other location is
+`EngineState.confirming`. It lists the jobs that wait for a confirmation from the broker, and keeps such a job if the
+child that has reserved a slot for it is gone.
 """
 
 from __future__ import annotations
@@ -351,7 +312,7 @@ class ChildState:
         self.progress_at = 0.0
         """When the child last finished a job, or received one while a slot was idle."""
         self.check_at = inf
-        """When to check the child for an *overrun*, which means that it has finished no job for too long."""
+        """When to check the child for an overrun (`celeriac._core.engine.overruns`)."""
         self.interrupted_at = -inf
         """When a job in the child was last interrupted."""
         self.recalls: deque[tuple[int, ...]] = deque()
@@ -369,7 +330,7 @@ class ChildState:
 
     @property
     def takes_prefetch(self) -> bool:
-        """Whether a job may be queued here. It must not wait behind an overrun, or pass a confirming or recalled job."""
+        """Whether a job may be queued here. It must not be behind an overrun, or pass a confirming or recalled job."""
         return not (self.leaving or self.blocked or self.awaiting or self.recalls)
 
 
@@ -377,7 +338,7 @@ class PoolState:
     """What the engine knows about one pool: its children, and the jobs that wait for them.
 
     `EngineState` creates an instance for each of the worker's pools. Most workers have only one, the default pool. A
-    further pool, such as that of a batch task, may be *on demand*: its children start when the first task needs them.
+    further pool, such as that of a batch task, may start on demand.
     """
 
     __slots__ = (
@@ -732,9 +693,9 @@ class EngineState:
     def _first_pools_in_use(self) -> list[PoolState]:
         """Return the pools that a new node claims messages for.
 
-        A node that *looks ahead* can read which tasks come next without claiming them, so it adds each further pool
-        when it sees a task for it. Any other node must claim for all pools from the start, except for that of a batch
-        task, which waits for its first call.
+        A node that looks ahead (`celeriac._core.engine.pool_use`) adds each further pool when it sees a task for it.
+        Any other node must claim for all pools from the start, except for that of a batch task, which waits for its
+        first call.
         """
         if self.policy.looks_ahead:
             return [self.default_pool]

@@ -11,8 +11,8 @@ from celeriac._core.engine.children import update_slots
 from celeriac._core.engine.effects import LogMessage
 from celeriac._core.engine.events import JobResumed, JobWaiting, Now
 from celeriac._core.engine.interrupts import mark_started
+from celeriac._core.engine.overruns import recall_queued
 from celeriac._core.engine.pool_size import adjust_children
-from celeriac._core.engine.prefetch import recall_queued
 from celeriac._core.engine.state import ChildState, EngineOutput, EngineState, InFlightJob, PoolState
 
 _WARNING_INTERVAL_S = 60.0

@@ -1,6 +1,6 @@
 """The parts of running a task that a worker and eager mode share: hooks, signals, coroutines and workflow steps.
 
-A task should behave in the same way whether a worker runs it or the caller does, as in *eager mode*. Both therefore use
+A task should behave in the same way whether a worker runs it or the caller does, as in eager mode. Both therefore use
 this package: a worker from `worker/child/execute.py`, and eager mode from `canvas/eager.py`.
 
 Read `body.py` first, which calls the body and the hooks of one task in their order.
@@ -15,9 +15,9 @@ calls, and the run then awaits them. The plain ones are called on the threads of
 Preloads
 --------
 
-A *preload* is a function that a process calls once before it runs a task, and `preloads.py` makes that call. If
-`worker/preloads.py` has chosen the preload for a pool, each child of the pool calls it at its start. Otherwise the
-first run that needs it does, in `body.py`.
+A process calls a task's preload once before it runs that task, through `preloads.py`. If `worker/preloads.py` has
+chosen the preload for a pool, each child of the pool calls it at its start. Otherwise the first run that needs it does,
+in `body.py`.
 
 Coroutines
 ----------
@@ -26,6 +26,9 @@ Start-up code may open connections that belong to one event loop, and that tasks
 runs on the loop that `_core/runtime/event_loop.py` shares with start-up code. The asyncio pool runs many coroutines on
 it at once (`_core/pools/asyncio.py`). Elsewhere, `coroutines.py` runs one at a time on the loop of its thread. If a
 base class of the task overrides `__call__`, `app/custom_call.py` runs the coroutine inside that method (ADR 36).
+
+A coroutine runs in *slices*, each from one suspension at an ``await`` to the next. `coroutine_interrupts.py` raises an
+interrupt in it, also between two slices.
 
 A coroutine can start work that would outlive its run. When it is interrupted, `thread_calls.py` stops its calls on
 other threads. When it fails, `subtasks.py` cancels the asyncio tasks that it has created.
@@ -43,7 +46,7 @@ Chains and chords
 When a task ends, `_core/rules/workflow/advance.py` gives the next step of its chain, and `workflow.py` encodes that as
 a message which is committed with the outcome.
 
-The body of a chord may start only after all tasks of its *header*, which end in different processes. `chords.py`
+The body of a chord may start only after all tasks of its header, which end in different processes. `chords.py`
 therefore counts each header task when it ends. The counter is in the result store: `adapters/redis/chords.py`,
 `adapters/sql/chords.py`, `adapters/sqlite/chords.py`, or `adapters/base/kv_chords.py` for key-value stores. After the
 last header task, `_core/rules/workflow/chords.py` decides whether the body runs or fails.

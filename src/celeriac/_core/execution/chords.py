@@ -1,17 +1,16 @@
 """Chord handling at the end of a run: count the header task, and start the body if it was the last one.
 
-A chord is a group of tasks, its *header*, followed by a *body* that receives their results. To *count* a header task is
-to add its *entry*, which is its encoded id, state and result, to the chord in the result store. A *part* is an entry
-together with its position in the chord (`HeaderResult`).
+The body of a chord receives the results of its header. To *count* a header task is to add its entry, with its encoded
+id, state and result, to the chord in the result store. `HeaderResult` has that entry and its position in the chord.
 
 Counting is one atomic step in the result store. The resulting messages and records are committed later, with the run's
 outcome. A run that is repeated between the count and the commit is counted only once, and continues from there. A
 prefork child leaves most of the counting to its node (`DeferredParts`).
 
 If one header task is revoked, the body fails. If the whole workflow is, the body is revoked too. The task that
-completes the chord cannot tell these apart by itself, because it may have started before the revocation. The
-*ancestors* of a task are the calls whose revocation also ends it, such as its workflow. So a header task that a worker
-discards as revoked lists in its entry the revoked ancestors that it shares with the body (`revocation_of_body`).
+completes the chord cannot tell these apart by itself, because it may have started before the revocation. So a header
+task that a worker discards as revoked lists in its entry the revoked ancestors that it shares with the body
+(`revocation_of_body`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Raising an interrupt, such as that of a time limit or a termination, in a coroutine.
 
-A coroutine runs in *slices*, each from one suspension at an ``await`` to the next. Between two slices the thread runs
-the code of the event loop, and an exception that is raised there would miss the coroutine. So the coroutine's asyncio
-task is cancelled instead, and a wrapper replaces the resulting `CancelledError` with an exception that gives the cause.
+Between two slices of a coroutine, the thread runs the code of the event loop, and an exception that is raised there
+would miss the coroutine. So the coroutine's asyncio task is cancelled instead, and a wrapper replaces the resulting
+`CancelledError` with an exception that gives the cause.
 
 That exception is also a `CancelledError`, so the standard library performs its usual cleanup, such as cancelling the
 tasks of a group or releasing a lock.

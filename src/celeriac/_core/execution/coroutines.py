@@ -9,7 +9,7 @@ opened, so a connection pool that start-up code or an earlier task has opened wo
 runner therefore prefers loops that stay open between tasks. There are two of them:
 
 - The *shared loop* (`loop_of_tasks`) is the loop on which a worker's process has run its start-up code. Outside a
-  worker, the loop of async preloads takes its place. Start-up code has *kept* the loop if it has left something that
+  worker, the loop of async preloads takes its place. Start-up code has *kept the loop* if it has left something that
   refers to the loop, such as a connection. `ProcessLoop.is_shared` is then true.
 - A runner's *own loop* is created on first use, and closed with the runner. A forked process creates a new one.
 
@@ -26,14 +26,14 @@ The first row that applies decides:
 
 1. If async preloads are loaded, and the caller does not block their loop, the new thread goes through the later rows
    instead, so that the coroutine can use their connections.
-2. This row no longer applies once the loop has been given a thread of its own. A *sandbox*, which runs tasks inside a
-   test, lets any thread run the idle loop. `ProcessLoop.is_lent` is then true.
+2. This row no longer applies once the loop has been given a thread of its own. A sandbox lets any thread run the idle
+   loop. `ProcessLoop.is_lent` is then true.
 3. This row does not apply in a sandbox, with green threads, or to a task whose class has a plain `__call__`.
 
 A time limit or a termination must also reach a coroutine that is suspended in an ``await``. The runner therefore wraps
 the coroutine (see `celeriac._core.execution.coroutine_interrupts`), and offers `break_in` to signal handlers and
-`wake_coroutine` to other threads. A *shield* is the object that records an interrupt for a thread until it is safe to
-raise it (`celeriac._core.model.runs.shield`).
+`wake_coroutine` to other threads. The thread's shield keeps an interrupt until it is safe to raise it
+(`celeriac._core.model.runs.shield`).
 
 `run_in_thread` serves the opposite case: a coroutine that has to call blocking code.
 """
@@ -178,7 +178,7 @@ class CoroutineRunner:
         return True
 
     def wake_coroutine(self) -> None:
-        """Wake the suspended coroutine, if any, to deliver the shield's deferred interrupt. Called by another thread."""
+        """Wake the suspended coroutine, if any, to deliver the interrupt in the shield. Called by another thread."""
         interruptible = self.interruptible
         if interruptible is not None and (task := interruptible.task) is not None:
             with suppress(RuntimeError):  # closed: the thread is ending

@@ -1,6 +1,6 @@
 """Where the hooks and signal receivers of a run are called: plain ones off the event loop, and coroutines on one.
 
-Here, *hook* stands for both, and a *plain* hook is one that is not a coroutine function. A plain hook would block an
+Here, "hook" stands for both, and a *plain hook* is one that is not a coroutine function. A plain hook would block an
 event loop, so a run on a loop calls it on another thread. A run that is not on a loop has to pass a coroutine hook to
 one. In both cases the hook leaves the run's own thread or asyncio task, and with it the run's `contextvars.Context`.
 

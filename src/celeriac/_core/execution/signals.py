@@ -47,7 +47,7 @@ class RunSignals:
     """The sender of one run's signals. Receivers see the run as the current task and cannot change its outcome.
 
     The user's receivers may block. For a run on an event loop, a signal that has such a receiver is therefore only
-    *deferred*: it is queued, and is delivered when the run awaits `HookCaller.call_deferred`.
+    queued, and is delivered when the run awaits `HookCaller.call_deferred`.
     """
 
     __slots__ = ("_fields", "_run")

@@ -1,17 +1,16 @@
 """The soft time limit of one step of a durable task.
 
-A *step* is a function that a durable task calls through `durable.step`. It runs inside a ``with limit_step(...)``,
-which this module calls its *block*.
+A step runs inside a ``with limit_step(...)`` block.
 
 The node times whole tasks. A step is timed in its own process, because the steps of one run may be on several threads,
 greenlets or asyncio tasks, and only the one whose time is over must be interrupted. Code that waits in an event loop or
-in the *hub*, which is the loop of gevent or eventlet, is interrupted by a timer there. Code that keeps its thread is
-interrupted by the timer thread: with a signal on the main thread, and with an asynchronous exception on any other. The
-timer thread repeats its attempt until the limit is disarmed.
+in the hub of gevent or eventlet is interrupted by a timer there. Code that keeps its thread is interrupted by the timer
+thread: with a signal on the main thread, and with an asynchronous exception on any other. The timer thread repeats its
+attempt until the limit is disarmed.
 
-A *shielded section* is code that must not be interrupted, such as a request to a store. Each thread has a *shield*,
-which knows whether the thread is in one, and keeps an interrupt until the section ends
-(`celeriac._core.model.runs.shield`). Only a `ThreadShield` can also be sent an interrupt by another thread.
+Some code must not be interrupted, such as a request to a store. The thread's shield keeps an interrupt until such a
+section ends (`celeriac._core.model.runs.shield`). Only a `ThreadShield` can also be sent an interrupt by another
+thread.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The *subtasks* of a run, which are the asyncio tasks that it creates. They are cancelled when it fails or is stopped.
+"""The cancellation of a run's subtasks, the asyncio tasks that it has created, when it fails or is stopped.
 
 Only those of the application's own code are cancelled. The loop outlives the run, and a library's tasks often serve
 other runs: they maintain a connection pool that this run happened to open, or return its connection to one.

@@ -6,6 +6,20 @@ compared. This package has those shared rules. Only `table.py` uses a store; the
 
 Read `definitions.py` first, and then `buckets.py`.
 
+Terms
+-----
+
+- A *digest* is the hash of a key. Stores hold only digests, because a key may be long or secret.
+- A *bucket* is the record in the state store that enforces one cluster-wide limit or, for a limit with `by`, one key of
+  it.
+- A *rate token* is the right to one start under a rate, as in a token bucket. A *rare token* closes its bucket for at
+  least `RARE_S`, and so is given back if no job uses it.
+- A permit lets one job start, and covers all buckets of the job. Under a rate it uses up a token, and under a
+  concurrency limit it is kept until the job ends.
+- A *reserve of permits* consists of those that a node takes beyond the ones for its idle slots, for jobs to prefetch.
+- Permits normally belong to a node. A durable task that keeps them from one run to the next is a *permit holder*.
+- An *override* is a change that an operator has made to a limit, for all its keys or for one.
+
 Enforcing a limit
 -----------------
 
@@ -18,9 +32,8 @@ A paused task is treated as one whose limit allows no start. A node learns of th
 Cluster-wide limits
 -------------------
 
-A limit that holds for all workers is counted in the state store. A *bucket* is one such limit, or one key of it. Before
-a job starts, its node takes a *permit* that covers all buckets of the job (`worker/node/permits.py`). `buckets.py`
-decides what a bucket allows, and `table.py` stores it.
+A limit that holds for all workers is counted in the state store. Before a job starts, its node takes a permit there
+(`worker/node/permits.py`). `buckets.py` decides what a bucket allows, and `table.py` stores it.
 
 For short jobs under a concurrency limit, the requests for each permit would cost more than the job. The node therefore
 takes the permits of several jobs at once, and prefetches those jobs (`_core/engine/reserve.py`).
@@ -39,7 +52,7 @@ Lanes
 -----
 
 A worker sees a message only by claiming it, so it cannot be fair to tenants or keep the calls of one key in order. The
-broker therefore divides a queue into *lanes* (`_core/model/ports/lanes.py`, ADR 50). It serves the lanes in turn, and
+broker therefore divides a queue into lanes (`_core/model/ports/lanes.py`, ADR 50). It serves the lanes in turn, and
 keeps the order of an ordered lane by delivering one of its messages at a time.
 
 The sender chooses the lane of a call in `_client/lanes.py`. The name of the lane comes from `lanes.py`, and contains a

@@ -1,14 +1,13 @@
-"""The arithmetic of cluster-wide limits. A *bucket* is one limit or, for a limit with `by`, one key of it.
+"""The arithmetic of cluster-wide limits: what a bucket allows, and how its record changes.
 
-A *token* is the right to one start under a rate, and a *permit* is the right to one run under a concurrency limit. A
-start needs both. Tokens are granted only when they are nearly due, so that a task which waits for one limit holds
-nothing of another. Nodes that are refused queue up in the bucket's record as *waiters*, because otherwise the node that
-is nearest to the store would always win. All times are POSIX seconds.
+A start needs a token of each rate, and room under each concurrency limit. Tokens are granted only when they are nearly
+due, so that a task which waits for one limit holds nothing of another. Nodes that are refused queue up in the bucket's
+record as *waiters*, because otherwise the node that is nearest to the store would always win. All times are POSIX
+seconds.
 
 A start with a cost takes that many tokens. It waits only for the first of them, so a large call cannot starve.
 
-A *cooldown* closes a bucket for a time, as a task requests when a provider answers with ``Retry-After``. A *reserve*
-consists of permits that a node takes beyond those for its idle slots, so that it can prefetch short jobs.
+A cooldown closes a bucket for a time, as a task requests when a provider answers with ``Retry-After``.
 
 The functions do no I/O. Each takes the stored `BucketRecord`, and those that change it return a new record.
 """
@@ -35,8 +34,10 @@ _ABSENT_S = 0.25
 _LATE_S = 0.05
 """A token that is due for less than this is probably about to be taken."""
 RARE_S = 2.0
-"""A token that closes its bucket for this long is too valuable to lose. A node keeps a slot free while it asks for one, and
-gives it back if no job uses it."""
+"""A token that closes its bucket for this long is too valuable to lose.
+
+A node keeps a slot free while it asks for one, and gives it back if no job uses it.
+"""
 RESERVE_SHARE = 0.5
 """A reserve is granted only while at most this share of the permits is taken, by all nodes together."""
 _MINUTE_S = 60.0

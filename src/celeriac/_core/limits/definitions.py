@@ -1,9 +1,8 @@
 """Task limits: their definitions, and the keys and costs that they take from arguments.
 
 `TaskLimits` holds all limits of one task, and a `SharedLimit` is one that all workers share. A limit with `by` applies
-separately to each *key*, which is the value of the named arguments in a call, such as the tenant ``acme``. A store gets
-the key's *digest*, which is a hash of it. A limit with `cost` names the argument that says as how many starts a call
-counts against the rate.
+separately to each key, such as the tenant ``acme``. A limit with `cost` names the argument that says as how many starts
+a call counts against the rate.
 """
 
 from __future__ import annotations

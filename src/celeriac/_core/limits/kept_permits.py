@@ -4,9 +4,9 @@ A permit usually belongs to a node, and ends with the run. A durable task, howev
 not wait, for example because its worker is stopping. If another call took the permit then, it would run between two
 steps that rely on the limit as a lock.
 
-The task therefore becomes the *holder* of its permits. It appears in `BucketRecord.running` as a node does, and has a
-lease of its own, whose value is a `KeptPermits`. Any message of the task may then run without a permit, because the
-journal lets only one of them call the body. `_core/engine/kept_permits.py` decides when permits are kept and freed.
+The task therefore becomes a permit holder. It appears in `BucketRecord.running` as a node does, and has a lease of its
+own, whose value is a `KeptPermits`. Any message of the task may then run without a new permit, because the journal lets
+only one of them call the body. `_core/engine/kept_permits.py` decides when permits are kept and freed.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
 """The names of lanes: ``fair:PARAMETER:DIGEST``, ``order:PARAMETER:DIGEST`` and ``limit:TASK:DIGEST``.
 
-A *lane* is a part of a queue that holds the calls with one key, such as those of one tenant. The broker serves the
-lanes of `fair_by` in turn, and delivers those of `ordered_by` one message at a time. In the lane of a limit, calls wait
-until the limit lets them start, so that they do not hold up the rest of the queue.
+The broker serves the lanes of `fair_by` in turn, and delivers those of `ordered_by` one message at a time. In the lane
+of a limit, calls wait until the limit lets them start, so that they do not hold up the rest of the queue.
 
-A name holds a hash of the key (its *digest*) and not the value, which may be long or secret. Names must stay the same
-across releases, because an ordered key whose lane changes loses its order.
+A name holds the digest of the key and not the value, which may be long or secret. Names must stay the same across
+releases, because an ordered key whose lane changes loses its order.
 
 These are the lanes of the task ``shop.pay`` for the tenant ``acme``, in an app without a secret::
 
@@ -92,8 +91,8 @@ def pause_lane(task: str) -> str:
 def kept_lane(task: str) -> str:
     """Return the lane for the messages of a durable task that need not wait for its limits.
 
-    A durable task may end a run and go on at once in a new message. It then keeps its *permits*, which are its share of
-    the concurrency limits. The new message gets this lane, so that it is not behind the calls that wait for a permit.
+    A durable task may end a run and go on at once in a new message. It then keeps its permits. The new message gets
+    this lane, so that it is not behind the calls that wait for a permit.
     """
     return _prefix(LIMIT, (task,)) + _KEPT
 

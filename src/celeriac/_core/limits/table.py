@@ -1,9 +1,6 @@
 """Cluster-wide limits in the state store, as workers and operators share them.
 
-A *bucket* is the stored state of one limit or, if the limit applies to each key (such as a tenant), of one key. Keys
-are stored as hashes, called *digests*. A *permit* is the share of a concurrency limit that one run takes. It normally
-belongs to a node, but a durable task can keep its permits between two runs, and is then their *holder*. An *override*
-is a change that an operator has made to a limit, for all its keys or for one.
+This module reads and writes the buckets, the overrides, and the leases under which permits count. The keys are:
 
 | Key | Value |
 |---|---|

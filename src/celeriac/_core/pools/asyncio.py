@@ -1,13 +1,10 @@
 """The host of the asyncio pool: one event loop on the main thread runs N coroutine tasks concurrently.
 
-Plain functions run on threads of the same child, so that they do not block the loop. A separate thread reads control
-frames, so that they are handled even while a coroutine blocks the loop. It also reports such a coroutine
-(`loop_watch.py`).
+Plain functions run on threads of the same child, so that they do not block the loop. The control thread handles the
+node's requests even while a coroutine blocks the loop. It also reports such a coroutine (`loop_watch.py`).
 
-A *host* is the main loop of a child. It receives *jobs* (claimed messages) from the node and sends their outcomes back.
-*Control frames* are the node's requests to return queued jobs, to interrupt a job, to resize or to exit. The *slot
-table* is shared memory in which the child notes its running jobs for the node. Methods named ``..._locked`` require the
-lock of the `SlotRegistry`, which counts the running jobs of the loop and of the threads together.
+Methods named ``..._locked`` require the lock of the `SlotRegistry`, which counts the running jobs of the loop and of
+the threads together.
 
 A coroutine is interrupted in one of two ways. Usually a callback on the loop raises the error at the coroutine's
 ``await`` (`_cancel`). If the loop has not run that callback within `_BLOCKED_S`, the control thread sends a signal,

@@ -1,13 +1,11 @@
 """The connection to the node for a child that runs several jobs at once.
 
-The hosts (main loops) of the threads, asyncio and green pools use a `NodeChannel` to receive jobs and to send outcomes.
-Their jobs finish on different threads, so the channel uses a lock to keep the messages, which are called *frames*, from
-being interleaved. A host can also buffer several outcomes and send them in one write.
+The hosts of the threads, asyncio and green pools use a `NodeChannel` to receive jobs and to send outcomes. Their jobs
+finish on different threads, so the channel uses a lock to keep the frames from being interleaved. A host can also
+buffer several outcomes and send them in one write.
 
-Jobs and outcomes use the *data* socket. On the *control* socket, the node asks the child to return queued jobs, to
-interrupt a job, to change its number of slots or to exit. These requests must be handled even while tasks occupy all
-other threads or block the event loop. The channel therefore reads them on a *control thread* of its own, and passes
-them to the host, which implements `ControlHandler`.
+Control frames must be handled even while tasks occupy all other threads or block the event loop. The channel therefore
+reads them on the control thread, and passes them to the host, which implements `ControlHandler`.
 """
 
 from __future__ import annotations

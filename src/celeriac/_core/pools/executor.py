@@ -1,12 +1,11 @@
 """A pool of threads that run jobs. Threads are started on demand and reused.
 
-The main loop of a child, its *host*, appends the *jobs* (claimed messages) that it receives to `ThreadExecutor.waiting`
-and wakes threads for them. A thread that has finished a job takes the next one by itself, so a few threads are enough
-for short jobs. Threads are therefore woken in *waves* that double in size, and only while jobs are starting slowly.
+The host appends the jobs that it receives to `ThreadExecutor.waiting` and wakes threads for them. A thread that has
+finished a job takes the next one by itself, so a few threads are enough for short jobs. Threads are therefore woken in
+*waves* that double in size, and only while jobs are starting slowly.
 
-Each thread is one *slot*, and has a record in the *slot table*, the shared memory from which the node learns what is
-running. It also has a *shield*, through which another thread raises an exception in it to interrupt its job. The shield
-defers that exception while the thread is in a critical section.
+Each thread is one slot, and has a record in the slot table. It also has a shield, through which another thread raises
+an exception in it to interrupt its job. The shield defers that exception while the thread is in a critical section.
 
 Methods named ``..._locked`` require the lock of the child's `SlotRegistry`.
 """
@@ -204,8 +203,8 @@ class ThreadExecutor:
     def send_interrupt(self, slot: object, order: InterruptFrame) -> None:
         """Queue an interrupt for a job of this executor, which the next `retry_interrupts` tries to deliver.
 
-        Both are called on the *control thread*, which reads the node's requests. `slot` is the job's entry in
-        `SlotRegistry.running`, or None if the job is not running.
+        Both are called on the control thread. `slot` is the job's entry in `SlotRegistry.running`, or None if the job
+        is not running.
         """
         if isinstance(slot, _Slot):
             self._interrupts.append(_PendingInterrupt(slot, order.seq, error_of(order)))

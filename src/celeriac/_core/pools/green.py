@@ -3,11 +3,11 @@
 With the standard library patched, the threads and locks of the threads pool are greenlets and green locks. This module
 adds what differs: waiting for the node, a new greenlet for each task, interrupting a task, and separate event loops.
 
-A *host* is the main loop of a child. The *hub* is the greenlet in which gevent or eventlet waits for I/O and resumes
-the other greenlets. A task that never waits blocks the hub, and with it all other greenlets. That includes the *control
-greenlet*, which reads the node's requests, such as that to interrupt a job.
+The *hub* is the greenlet in which gevent or eventlet waits for I/O and resumes the other greenlets. A task that never
+waits blocks the hub, and with it all other greenlets. That includes the *control greenlet*, which reads the node's
+requests, such as that to interrupt a job.
 
-Each job has a *shield*, through which an interrupt is raised in it. While the job is `inside` a critical section, the
+Each job has a shield, through which an interrupt is raised in it. While the job is `inside` a critical section, the
 shield keeps the exception until the section ends. ``shields.mine`` is the shield of the current thread or greenlet.
 """
 

@@ -1,11 +1,11 @@
 """The connection between a node and a child in one process, through which a short task wakes no other thread.
 
 A solo worker can run both in one process: the child is the main thread, and the node has a thread of its own. The
-node's loop is an iterator there, and a *turn* is one iteration, which waits in `InlineSelector.select` and then handles
-what has happened. Either thread can take a turn, but only one at a time.
+node's loop is an iterator there, and each iteration waits in `InlineSelector.select` and then handles what has
+happened. Either thread can run an iteration, but only one at a time.
 
-While the child has no job, its thread takes the turns. If the child stays busy with a task, the node's own thread takes
-them, so time limits and remote commands work as long as the task releases the GIL.
+While the child has no job, its thread runs the iterations. If the child stays busy with a task, the node's own thread
+runs them, so time limits and remote commands work as long as the task releases the GIL.
 """
 
 from __future__ import annotations

@@ -4,9 +4,10 @@ Before a child reports that it is ready, it sends the node two descriptors throu
 
 - A file in memory, with a header and one area for the log lines of each slot. A task never waits for the node, and its
   lines can be read while it holds the GIL and after its process has died.
-- A socket to a thread that answers requests for stacks. It is a *native* thread, and not a greenlet, so it also answers
+- A socket to a thread that answers requests for stacks. It is a native thread, and not a greenlet, so it also answers
   while a task blocks the event loop of asyncio, gevent or eventlet. If that thread cannot get the GIL, the node asks
-  for a *dump*: it sends the thread a signal, on which `faulthandler` appends the stacks of all threads to the file.
+  for a *stack dump*: it sends the thread a signal, on which `faulthandler` appends the stacks of all threads to the
+  file.
 """
 
 from __future__ import annotations

@@ -1,17 +1,16 @@
 """The node's side of its children: their sockets, their records in the slot table, and their interrupts.
 
-The engine decides which child runs which *job* (a claimed message), and refers to children and jobs only by number. The
-node's loop (`celeriac.worker.node.loop`) carries out those decisions through `HostedPool`, which hides how each kind of
-child is reached. The child's side is its *host* (`celeriac._core.pools.hosts`).
+The engine decides which child runs which job, and refers to children and jobs only by number. The node's loop
+(`celeriac.worker.node.loop`) carries out those decisions through `HostedPool`, which hides how each kind of child is
+reached. The child's side is its host (`celeriac._core.pools.hosts`).
 
 The node reaches a child in three ways:
 
-- Two sockets carry the messages of `celeriac._core.wire.ipc`, which are called *frames*. Jobs and outcomes use the
-  *data* socket. Requests that must not wait behind queued jobs, such as the recall of a job, use the *control* socket.
-  The pool never blocks: data that a socket does not accept is buffered until the socket is writable.
-- The *slot table* (`celeriac._core.pools.slot_table`) is shared memory with one record for each *slot*, which is a
-  child's capacity for one running job. The pool gives each child a range of records. From them it reads which jobs have
-  started, which were running when a child died, and which have succeeded without having been reported yet.
+- Two sockets carry the frames of `celeriac._core.wire.ipc`, one for jobs and outcomes and one for control frames. The
+  pool never blocks: data that a socket does not accept is buffered until the socket is writable.
+- The slot table (`celeriac._core.pools.slot_table`) has one record for each slot. The pool gives each child a range of
+  records. From them it reads which jobs have started, which were running when a child died, and which have succeeded
+  without having been reported yet.
 - The `Spawner`, which usually stands for the supervisor, starts children and sends them signals.
 
 A child that runs one job at a time is interrupted with a signal (`PoolFacts.by_signal`). A child with several slots is
@@ -90,7 +89,7 @@ def records_needed(pools: Sequence[PoolPolicy]) -> int:
 def _divide_table(pools: Sequence[PoolPolicy]) -> dict[tuple[str, bool], list[range]]:
     """Return the records of all children that may exist at once, by their pool and whether they isolate jobs.
 
-    A child that *isolates* jobs (`alone`) gets only one job at a time, because that job may have crashed a process.
+    A child for isolated jobs (`alone`) gets only one job at a time, because that job may have crashed a process.
     """
     shares: dict[tuple[str, bool], list[range]] = {}
     end = 0
@@ -274,9 +273,8 @@ class HostedPool:
     def _limit_recycling(self, pool: str) -> None:
         """Ask the multi-slot children of a pool to stay beyond their limits while half of the pool's room is in use.
 
-        A child that reaches its task or memory limit is *recycled*: it takes no more jobs, and a new child replaces it.
-        It still lives, and keeps its records, until its longest job ends. The slot table has room for only
-        `children_max` children, so without this request the pool could fill up with children that take no jobs.
+        A recycled child still lives, and keeps its records, until its longest job ends. The slot table has room for
+        only `children_max` children, so without this request the pool could fill up with children that take no jobs.
         """
         policy = self._pools[pool]
         if policy.is_shared:

@@ -1,18 +1,15 @@
 """The loop of a child that runs one job at a time, as in the prefork and solo pools.
 
-`celeriac.worker.child.main` creates a `PreforkHost` in such a child. It receives *jobs* (claimed messages) from the
-node, queues them, passes each to a function that runs the task, and sends the outcome back. Before a job starts, the
-host notes it in the *slot table*, the shared memory from which the node learns what the child is running.
+`celeriac.worker.child.main` creates a `PreforkHost` in such a child. It receives jobs from the node, queues them,
+passes each to a function that runs the task, and sends the outcome back. Before a job starts, the host notes it in the
+slot table, from which the node learns what the child is running.
 
-Two sockets connect the child to the node. Jobs and outcomes use the *data* socket. The *control* socket carries
-*recalls*, with which the node asks for queued jobs back, and the request to exit. A second thread reads that socket, so
-that a recall is answered while a long task runs. One lock guards the job queue, so a job is either started or returned,
-never both.
+The control frames of such a child are recalls and the request to exit. The control thread reads them, so that a recall
+is answered while a long task runs. One lock guards the job queue, so a job is either started or returned, never both.
 
 The host normally sends each outcome before it starts the next job. For very short tasks that would be a large part of
-the cost, so there is a faster way for *plain* jobs, which use no special feature (`celeriac._core.engine.plain`). If a
-plain job was short and more plain jobs of the same task are queued, the host runs these as a *series*, which lasts a
-few milliseconds:
+the cost, so there is a faster way for plain jobs (`celeriac._core.engine.plain`). If a plain job was short and more
+plain jobs of the same task are queued, the host runs these as a *series*, which lasts a few milliseconds:
 
 - The task's options are read once for the whole series.
 - Short successes that need only an acknowledgement, because they have no result to store, are held back and sent

@@ -1,17 +1,15 @@
 """The table in shared memory in which children publish the jobs that they are running.
 
-The node has to know which *jobs* (claimed messages) have started, to enforce their time limits and to tell which of
-them a crash has interrupted. A message for every start would slow short tasks down. A child therefore writes each start
-to this table before it runs the body, and the node reads the table when it needs to (`celeriac._core.pools.pool`). The
-table is still readable after the child has died. A broker on the same machine may provide the memory, so that it can
-also read the table of a node that has died (`Broker.register_owner`).
+The node has to know which jobs have started, to enforce their time limits and to tell which of them a crash has
+interrupted. A message for every start would slow short tasks down. A child therefore writes each start to this table
+before it runs the body, and the node reads the table when it needs to (`celeriac._core.pools.pool`). The table is still
+readable after the child has died. A broker on the same machine may provide the memory, so that it can also read the
+table of a node that has died (`Broker.register_owner`).
 
 The node also writes to the table: to name the job that a signal is meant for, to ask a child to stay beyond its limits,
-and to announce a shutdown. The limits are those on tasks and memory, after which a child is normally *recycled*: it
-takes no more jobs, and a new child replaces it.
+and to announce a shutdown. The limits are those on tasks and memory, after which a child is normally recycled.
 
-A *slot* is a child's capacity for one running job. Each slot has a 64-byte record of unsigned 64-bit words in native
-byte order:
+Each slot has a 64-byte record of unsigned 64-bit words in native byte order:
 
 ====  ==========================================================================
 word  meaning

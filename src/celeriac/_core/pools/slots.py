@@ -1,12 +1,11 @@
 """The running jobs and free capacity of a child that runs several jobs at once.
 
-A *job* is a claimed message, and a *slot* is the room for one running job: a thread, a greenlet, or a coroutine on
-the event loop. Each slot has a record in the *slot table*, the shared memory that tells the node what is running.
+In such a child, a slot is a thread, a greenlet, or a coroutine on the event loop. Each has a record in the slot table.
 
-A job is *blocked* while it waits for the results of other tasks. It then does not count against the number of slots, so
-that the awaited task can run in this child too.
+A *blocked job* waits for the results of other tasks. It does not count against the number of slots, so that the awaited
+task can run in this child too.
 
-A child begins to *leave* when the node asks it to exit, when it reaches its task or memory limit, or after a fatal
+A child begins to leave when the node asks it to exit, when it reaches its task or memory limit, or after a fatal
 exception. It then starts no more jobs, and exits when the running ones have finished.
 """
 

@@ -1,10 +1,9 @@
 """The host of the threads pool: each of N slots is a thread, and the main thread receives jobs.
 
-A *host* is the main loop of a child. It receives *jobs* (claimed messages) from the node, and queues them for the
-threads of a `ThreadExecutor`. The `SlotRegistry` has the running jobs, and the lock that guards them and the queue.
+The host receives jobs from the node, and queues them for the threads of a `ThreadExecutor`. The `SlotRegistry` has the
+running jobs, and the lock that guards them and the queue.
 
-*Control frames* are the node's requests to return queued jobs, to interrupt a job, to resize or to exit. The channel
-reads them on a thread of its own, and calls the methods under "Control frames" on that thread.
+The channel calls the methods under "Control frames" on the control thread.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from celeriac._core.engine.events import (
     TasksCancelled,
 )
 from celeriac._core.engine.handling import handle_events, wake_at
-from celeriac._core.model.message import Ack, Receipt, Record, Requeue
+from celeriac._core.model.message import Ack, Message, Receipt, Record, Requeue
 from celeriac._core.model.states import REVOKED
 
 
@@ -97,6 +97,33 @@ def test_the_reserve_is_bounded_by_depth_and_batch(driver):
         reserve(node, 1e-6)
     assert node.state.children[1].depth == 40
     assert len(node.state.children[1].in_flight) <= 40
+
+
+def test_a_child_with_more_slots_than_the_greatest_depth_may_fill_them_all(driver):
+    node = driver(slots=4, depth_max=2)
+    node.up(slots=4)
+    work_off(node, node.deliver(*["late"] * 4), 0.001)
+    assert node.state.children[1].depth == 4
+
+
+@pytest.mark.parametrize(("before_s", "after_s", "depth"), [(0.001, 0.029, 6), (0.029, 0.001, 4)])
+def test_the_depth_follows_a_slowdown_sooner_than_a_speedup(driver, before_s, after_s, depth):
+    node = driver()
+    node.up()
+    work_off(node, reserve(node, before_s), after_s)
+    assert node.state.children[1].depth == depth
+
+
+def test_large_follow_ups_keep_the_depth_small_although_commits_are_slow(driver):
+    node = driver()
+    node.up()
+    follow_ups = (Message("next", "late", "q", b"{}", bytes(2_000_000)),)
+    for _ in range(12):
+        jobs = node.deliver(*["late"] * node.asked())
+        node.t += 0.3
+        finished = [JobFinished(1, job.seq, "SUCCESS", Ack(), 0.0001, follow_ups=follow_ups) for job in jobs]
+        node.effects = handle_events(node.state, finished, Now(node.t, node.t, busy_s=0.3))
+    assert node.state.children[1].depth == 1
 
 
 def test_a_pinned_prefetch_is_exact(driver):
@@ -185,6 +212,19 @@ def test_recalled_jobs_stay_on_the_node_with_a_pinned_prefetch(driver):
     assert not node.items()
     node.finished(jobs[0])
     assert [job.seq for job in node.jobs()] == [job.seq for job in jobs[1:]]
+
+
+def test_a_recalled_failure_path_waits_for_longer_than_other_jobs(driver):
+    node = driver()
+    node.up()
+    work_off(node, reserve(node, 0.01), 0.01)
+    node.deliver("late")
+    (failure_path,) = node.deliver("late", cancelled=True, linked=True)
+    node.tick(0.051)
+    assert node.of(RecallJobs) == [RecallJobs(1, (failure_path.seq,))]
+    node.handle_events(JobsReturned(1, (failure_path.seq,)))
+    node.tick(0.05)
+    assert not node.items()
 
 
 def test_surplus_deliveries_are_run_or_requeued(driver):
@@ -366,6 +406,7 @@ def work_at_distance(node, each_s, refill_s):
     ("each_s", "refill_s", "policy", "queued"),
     [
         (0.25, 0.001, {}, 0),
+        (0.06, 0.004, {}, 0),
         (0.25, 0.08, {}, 1),
         (0.25, 0.3, {}, 3),
         (0.03, 0.08, {}, 6),
@@ -385,6 +426,12 @@ def test_short_jobs_are_still_claimed_in_batches_if_half_of_the_reserve_covers_t
     node = driver()
     work_at_distance(node, 0.001, 0.01)
     assert node.state.children[1].lead == 0
+
+
+def test_the_lead_is_bounded_by_the_greatest_depth(driver):
+    node = driver(depth_max=2)
+    assert len(work_at_distance(node, 0.03, 0.08)) == 1
+    assert node.state.children[1].lead == 1
 
 
 def test_a_job_that_is_held_for_the_distance_is_recalled_only_behind_an_unusually_long_job(driver):
