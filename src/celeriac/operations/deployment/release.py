@@ -242,7 +242,7 @@ class _Check:
 
     def _note_chord(self, position: ChordPosition, request: RequestFields) -> None:
         """Remember the body of a chord for `add_chords`, if it builds models from the header's results."""
-        body = resolve_next_step(position.following).node
+        body = resolve_next_step(position.following).expression
         while isinstance(body, Chain) and body.steps:
             body = body.steps[0]
         if not isinstance(body, Leaf) or body.immutable or body.task not in self._tasks:

@@ -247,9 +247,9 @@ class PermitStore:
 
     def return_tokens(self, effect: ReturnTokens) -> None:
         """Give unused turns back. All nodes that wait for them, including this one, learn of it through `read_changes`."""
-        for turn in effect.tokens:
-            change = partial(rules.without_token, turn=turn)
-            self._table.adjust_bucket(turn.limit, turn.digest, change, self._clock.wall())
+        for token in effect.tokens:
+            change = partial(rules.without_token, token=token)
+            self._table.adjust_bucket(token.limit, token.digest, change, self._clock.wall())
 
     def flush(self) -> float | None:
         """Renew the lease if that is due and write what has changed. Return the seconds until the next call, if any."""
