@@ -2,13 +2,11 @@
 
 After the grace period, running jobs are interrupted and have `UNWIND_WAIT_S` before their children are killed.
 
-A *failure path* is a job in which a child only calls the hooks of a task and records how it has ended, without running
-the body. An interrupted task that cannot return to the broker needs one, so failure paths may run until `EXIT_WAIT_S`
+An interrupted task that cannot return to the broker needs a failure path, so failure paths may run until `EXIT_WAIT_S`
 after the grace period.
 
-A job is *confirming* while it waits for the broker to confirm its early acknowledgement or the record of its start. It
-has a slot in a child, but has not been sent to that child. The node waits for such confirmations until `CONFIRM_WAIT_S`
-after the grace period.
+A confirming job has a slot in a child, but has not been sent to that child. The node waits for the broker's
+confirmation until `CONFIRM_WAIT_S` after the grace period.
 """
 
 from __future__ import annotations
@@ -135,7 +133,7 @@ def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: EngineOut
 def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: EngineOutput, *, is_first: bool) -> None:
     """Interrupt a child's jobs after the grace period, each as soon as it is seen to run.
 
-    `is_first` is True in the first step after the grace period. That step also sets the alarms for killing the
+    `is_first` is True in the first pass after the grace period. That pass also sets the alarms for killing the
     child, and recalls its unstarted jobs.
     """
     for job in child.in_flight.values():

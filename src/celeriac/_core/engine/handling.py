@@ -1,16 +1,14 @@
 """The entry point of the engine, which makes a worker's decisions: `handle_events(state, events, now) -> effects`.
 
-In a worker, the *node* claims messages from the broker, and its *children* run the tasks. The *engine* is the part of
-the node that decides what to do: which child runs which task, how many messages to claim, and what becomes of a task
-whose child has died. It does no I/O and reads no clock, so it can be tested with any order of events and without a
-worker.
+In a worker, the node claims messages from the broker, and its children run the tasks. The engine is the part of the
+node that decides what to do: which child runs which task, how many messages to claim, and what becomes of a task whose
+child has died. It does no I/O and reads no clock, so it can be tested with any order of events and without a worker.
 
-The node's loop (`celeriac.worker.node.loop`) describes what has happened as *events* (`celeriac._core.engine.events`)
-and passes a batch of them to `handle_events`. `handle_events` updates the engine's state and returns *effects*
-(`celeriac._core.engine.effects`), which are instructions that the node carries out in order.
-`celeriac._core.engine.state` defines the terms that all modules of the engine use, such as job, slot and backlog.
+The node's loop (`celeriac.worker.node.loop`) describes what has happened as events (`celeriac._core.engine.events`) and
+passes a batch of them to `handle_events`. That updates the engine's state and returns effects
+(`celeriac._core.engine.effects`), which the node carries out in order.
 
-One step does the following:
+One pass does the following:
 
 1. It passes each event to its handler in `_HANDLERS`.
 2. It handles the timers that are due, such as time limits, and applies rate limits and concurrency limits.
@@ -18,9 +16,9 @@ One step does the following:
 4. It decides how many messages to request from the broker (`celeriac._core.engine.demand`).
 5. If the node is stopping, it advances the shutdown (`celeriac._core.engine.drain`).
 
-Between steps, the node waits for events, but no longer than until `EngineState.wake_at`. When that time has come, the
-node passes a `Tick`. Children send no message when they start a job. They only note it in shared memory, the *slot
-table*, so the node reads that table before each `Tick` and reports the new starts as `JobStarted`.
+Between passes, the node waits for events, but no longer than until `EngineState.wake_at`. When that time has come, the
+node passes a `Tick`. Children send no message when they start a job. They only note it in the slot table, so the node
+reads that table before each `Tick` and reports the new starts as `JobStarted`.
 """
 
 from __future__ import annotations
@@ -32,7 +30,6 @@ from typing import Any
 from celeriac._core.engine.arrivals import on_delivered, on_kept_permits_found
 from celeriac._core.engine.children import on_child_up, spawn, spawn_due
 from celeriac._core.engine.crashes import on_died
-from celeriac._core.engine.deferral import release_overdue
 from celeriac._core.engine.demand import request_messages
 from celeriac._core.engine.dispatch import dispatch_backlog, on_confirmed
 from celeriac._core.engine.drain import drain, on_stop
@@ -67,9 +64,10 @@ from celeriac._core.engine.events import (
     TimeLimitsChanged,
 )
 from celeriac._core.engine.limits import apply_limits, on_overrides, on_pauses, on_permits, on_rate_limit
+from celeriac._core.engine.overruns import check_overruns
 from celeriac._core.engine.pool_size import dispatch_isolated, on_resize, start_dormant_pool
 from celeriac._core.engine.pool_use import on_tasks_seen
-from celeriac._core.engine.prefetch import check_overruns, on_prefetch, update_prefetch
+from celeriac._core.engine.prefetch import on_prefetch, update_prefetch
 from celeriac._core.engine.running import (
     ALARMS_MANY,
     fire_alarms,
@@ -83,6 +81,7 @@ from celeriac._core.engine.running import (
     on_succeeded,
     on_terminated_to_keep,
 )
+from celeriac._core.engine.search import requeue_overdue
 from celeriac._core.engine.settle import BACK
 from celeriac._core.engine.state import EPSILON_S, EngineOutput, EngineState, PoolState
 from celeriac._core.engine.waits import on_resumes, on_waits
@@ -182,7 +181,7 @@ def wake_at(state: EngineState, now: Now) -> float | None:
 
 
 def _handle_due(state: EngineState, now: Now, out: EngineOutput) -> None:
-    """Handle the timers and limits that are due after the events of a step."""
+    """Handle the timers and limits that are due after the events of a pass."""
     # Avoid calls that have nothing to do, because this runs several times per task on an idle worker.
     now_s = now.monotonic
     alarms = state.alarms
@@ -208,7 +207,7 @@ def _dispatch_pool(state: EngineState, pool: PoolState, now: Now, out: EngineOut
     if pool.isolated:
         dispatch_isolated(state, pool, now, out)
     if pool.backlog or pool.isolated:
-        release_overdue(state, pool, out, now)
+        requeue_overdue(state, pool, out, now)
     # The limited jobs in `limited_behind` wait for older jobs of the backlog. That has become shorter, so they may be
     # first now, or may have been handed back with it. The limits are therefore applied again at once.
     if pool.limited_behind and len(pool.backlog) < backlog_length:
@@ -222,7 +221,7 @@ def _refuse(events: Sequence[Event], out: EngineOutput) -> None:
 
 
 def _next_wake(state: EngineState) -> float | None:
-    """Check the invariants that hold between steps, update `state.check_at`, and return the time of the next timer."""
+    """Check the invariants that hold between passes, update `state.check_at`, and return the time of the next timer."""
     assert 0 <= state.asked <= state.policy.batch_max, "the outstanding message request exceeds batch_max"
     assert state.phase != "exited" or state.idle(), "the node exited while it holds jobs"
 
@@ -239,7 +238,7 @@ def _next_wake(state: EngineState) -> float | None:
     due_at = min(check_at, state.alarms[0].at) if state.alarms else check_at
     for queue in state.backlogs:
         for job in queue:
-            due_at = min(due_at, job.release_at)
+            due_at = min(due_at, job.requeue_at)
     for pending_spawn in state.spawns:
         due_at = min(due_at, pending_spawn.at)
 

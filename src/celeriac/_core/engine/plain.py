@@ -2,14 +2,14 @@
 
 Most messages need no decision of their own. They are delivered for the first time, are not revoked, have no expiry and
 belong to no workflow. Their task is acknowledged after its run, and uses no feature such as a rate limit or uniqueness.
-Such a message, and the job that stands for it in the engine, is called *plain*. For a very short task, checking each
-feature for each message would be a large part of the cost, so plain jobs take a shorter path:
+Such a message, and the job that stands for it in the engine, is plain. For a very short task, checking each feature for
+each message would be a large part of the cost, so plain jobs take a shorter path:
 
 - `celeriac._core.engine.arrivals.on_delivered` calls `split_claim`, and queues consecutive plain jobs together.
 - The child decodes their headers only if something reads them (`celeriac.worker.child.execute.JobSlot`).
 - `celeriac._core.engine.running.on_succeeded` acknowledges many of their successes in one event.
 
-Only the way to a success is shorter. A plain job is an ordinary `InFlightJob` in the usual places, so the code that
+Only the way to a success is shorter. A plain job is an ordinary `InFlightJob` in the usual lists, so the code that
 handles a crash, a revocation or a time limit treats it like any other job.
 
 The task options that a plain job may have are an allow-list, `PLAIN_OPTIONS`. A task that uses a newly added option
@@ -68,7 +68,7 @@ def is_plain_task(task: TaskPolicy) -> bool:
 
 
 def split_claim(
-    state: EngineState, arrivals: Sequence[Arrival], release_at: float
+    state: EngineState, arrivals: Sequence[Arrival], requeue_at: float
 ) -> Iterator[DeliveryBatch | Arrival]:
     """Yield the plain messages of a claim as batches, and each other message by itself, in the order of the claim."""
     names = _names_if_plain(arrivals)
@@ -91,7 +91,7 @@ def split_claim(
         seqs = count(state.next_seq)
         state.next_seq += len(part)
         policies = map(tasks.__getitem__, part_names)
-        jobs = map(InFlightJob, seqs, part, map(_head_of, part), policies, repeat(release_at), repeat(is_plain))
+        jobs = map(InFlightJob, seqs, part, map(_head_of, part), policies, repeat(requeue_at), repeat(is_plain))
         yield DeliveryBatch(list(jobs))
 
 

@@ -6,44 +6,58 @@ compared. This package has those shared rules. Only `table.py` uses a store; the
 
 Read `definitions.py` first, and then `buckets.py`.
 
+Terms
+-----
+
+- A *digest* is the hash of a key. Stores hold only digests, because a key may be long or secret.
+- A *bucket* is the record in the state store that enforces one cluster-wide limit or, for a limit with `by`, one key of
+  it.
+- A *rate token* is the right to one start under a rate, as in a token bucket. A *rare token* closes its bucket for at
+  least `RARE_S`, and so is given back if no job uses it.
+- A permit lets one job start, and covers all buckets of the job. Under a rate it uses up a token, and under a
+  concurrency limit it is kept until the job ends.
+- A *reserve of permits* consists of those that a node takes beyond the ones for its idle slots, for jobs to prefetch.
+- Permits normally belong to a node. A durable task that keeps them from one run to the next is a *permit holder*.
+- An *override* is a change that an operator has made to a limit, for all its keys or for one.
+
 Enforcing a limit
 -----------------
 
-The engine holds a limited job until its turn (`_core/engine/limits.py`, ADR 21). A worker must not collect the whole
-backlog, so it holds only the jobs that it expects to start soon. `_core/engine/admission.py` leaves the others in a
-lane, or returns them with a delay on a broker without lanes.
+The engine holds a limited job until it may start (`_core/engine/limits.py`, ADR 21). A worker must not collect the
+whole backlog, so it holds only the jobs that it expects to start soon. `_core/engine/admission.py` leaves the others in
+a lane, or returns them with a delay on a broker without lanes.
 
 A paused task is treated as one whose limit allows no start. A node learns of the pause in `worker/node/pauses.py`.
 
 Cluster-wide limits
 -------------------
 
-A limit that holds for all workers is counted in the state store. A *bucket* is one such limit, or one key of it. Before
-a job starts, its node takes a *permit* that covers all buckets of the job (`worker/node/permits.py`). `buckets.py`
-decides what a bucket allows, and `table.py` stores it.
+A limit that holds for all workers is counted in the state store. Before a job starts, its node takes a permit there
+(`worker/node/permits.py`). `buckets.py` decides what a bucket allows, and `table.py` stores it.
 
 For short jobs under a concurrency limit, the requests for each permit would cost more than the job. The node therefore
-takes the places of several jobs at once, and prefetches those jobs (`_core/engine/reserve.py`).
+takes the permits of several jobs at once, and prefetches those jobs (`_core/engine/reserve.py`).
 
-A durable task keeps its places from one run to the next, unless it waits in between (`kept_permits.py`,
+A durable task keeps its permits from one run to the next, unless it waits in between (`kept_permits.py`,
 `_core/engine/kept_permits.py` and `worker/node/kept_permits.py`).
 
 Three other parties use a bucket:
 
 - An operator changes a limit through `operations/waiting/limits.py`.
-- A running call corrects its cost, or holds the bucket for a time, through `_client/named_limits.py`.
-- A step of a durable task asks for its own turn, in `_features/durable/step_rates.py` and
+- A running call corrects its cost, or starts a cooldown, through `_client/named_limits.py`.
+- A step of a durable task asks for its own token, in `_features/durable/step_rates.py` and
   `_features/durable/step_tokens.py`.
 
 Lanes
 -----
 
 A worker sees a message only by claiming it, so it cannot be fair to tenants or keep the calls of one key in order. The
-broker therefore divides a queue into *lanes* (`_core/model/ports/lanes.py`, ADR 50). It serves the lanes in turn, and
+broker therefore divides a queue into lanes (`_core/model/ports/lanes.py`, ADR 50). It serves the lanes in turn, and
 keeps the order of an ordered lane by delivering one of its messages at a time.
 
 The sender chooses the lane of a call in `_client/lanes.py`. The name of the lane comes from `lanes.py`, and contains a
-digest of the call's key, which `keys.py` compares and hashes. Operators select lanes through `operations/waiting/selection.py`.
+digest of the call's key, which `keys.py` compares and hashes. Operators select lanes through
+`operations/waiting/selection.py`.
 
 Each store has its own implementation: `adapters/redis/lua/lanes.lua` on Redis (ADR 51), `adapters/sql/lanes.py` on SQL
 databases (ADR 52), and `adapters/sqlite/lanes.py` on SQLite.
