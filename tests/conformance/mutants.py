@@ -235,7 +235,7 @@ class LeaksADescriptor(Broker):
 
 @caught_by(
     "test_a_waiting_consumer_is_woken_by_a_publish",
-    "test_a_waiting_consumer_is_woken_by_a_release",
+    "test_a_waiting_consumer_is_woken_by_a_requeue",
     "test_a_waiting_consumer_gets_a_delayed_message_when_it_is_due",
     "test_a_waiting_consumer_is_woken_when_its_queue_is_resumed",
     "test_a_waiting_consumer_is_woken_by_a_follow_up",
@@ -299,7 +299,7 @@ class IgnoresTheAttempt(Broker):
         return super().settle([replace(s, receipt=current(s.receipt)) for s in settlements], then_take)
 
 
-@caught_by("test_a_released_message_is_delivered_again_with_a_larger_attempt")
+@caught_by("test_a_requeued_message_is_delivered_again_with_a_larger_attempt")
 class ForgetsAttempts(Broker):
     def settle(self, settlements, then_take=None):
         settled = super().settle(settlements, then_take)
@@ -358,8 +358,8 @@ class SettlesBatchesInPart(Broker):
 
 
 @caught_by(
-    "test_a_release_with_a_delay_is_delivered_when_it_is_over_and_not_before",
-    "test_a_release_for_an_hour_is_not_delivered_now",
+    "test_a_requeue_with_a_delay_is_delivered_when_it_is_over_and_not_before",
+    "test_a_requeue_for_an_hour_is_not_delivered_now",
 )
 class ReleasesAtOnce(Broker):
     def settle(self, settlements, then_take=None):
@@ -369,7 +369,7 @@ class ReleasesAtOnce(Broker):
         return super().settle([replace(s, verdict=hasty(s.verdict)) for s in settlements], then_take)
 
 
-@caught_by("test_crashes_are_counted_by_releases_that_say_so_and_by_no_others")
+@caught_by("test_crashes_are_counted_by_requeues_that_say_so_and_by_no_others")
 class CountsEveryReleaseAsACrash(Broker):
     def settle(self, settlements, then_take=None):
         def crashed(verdict):
@@ -378,7 +378,7 @@ class CountsEveryReleaseAsACrash(Broker):
         return super().settle([replace(s, verdict=crashed(s.verdict)) for s in settlements], then_take)
 
 
-@caught_by("test_then_take_claims_in_the_same_step_or_is_ignored")
+@caught_by("test_then_take_claims_in_the_same_request_or_is_ignored")
 class ClaimsInSettleWithoutHolding(Broker):
     def settle(self, settlements, then_take=None):
         settled = super().settle(settlements, then_take)
@@ -426,7 +426,7 @@ class CountsALostLeaseAsACrash(Broker):
 
 
 @caught_by(
-    "test_the_run_history_counts_releases_of_started_tasks_only",
+    "test_the_run_history_counts_requeues_of_started_tasks_only",
     "test_a_parked_message_keeps_its_run_history_and_a_dead_one_does_not",
 )
 class ForgetsStarts(Broker):
@@ -528,14 +528,14 @@ for changes, tests in (
     (
         {"requeue_position": "front"},
         [
-            "test_a_released_message_returns_to_the_declared_position",
+            "test_a_requeued_message_returns_to_the_declared_position",
             "test_random_histories_agree_with_the_reference",
         ],
     ),
     (
         {"requeue_position": "last"},
         [
-            "test_a_released_message_returns_to_the_declared_position",
+            "test_a_requeued_message_returns_to_the_declared_position",
             "test_random_histories_agree_with_the_reference",
         ],
     ),
@@ -548,8 +548,8 @@ for changes, tests in (
     ),
     ({"delays": False}, ["test_a_broker_that_does_not_keep_delays_delivers_with_the_time_at_once"]),
     ({"atomic_commit": False}, ["test_follow_ups_are_published_with_the_verdict_or_refused"]),
-    ({"claims_in_settle": False}, ["test_then_take_claims_in_the_same_step_or_is_ignored"]),
-    ({"counts_crashes": False}, ["test_crashes_are_counted_by_releases_that_say_so_and_by_no_others"]),
+    ({"claims_in_settle": False}, ["test_then_take_claims_in_the_same_request_or_is_ignored"]),
+    ({"counts_crashes": False}, ["test_crashes_are_counted_by_requeues_that_say_so_and_by_no_others"]),
     (
         {"admin_sees_all": False},
         ["test_depth_counts_messages_by_state", "test_claims_of_other_owners_are_counted_if_the_broker_exposes_them"],

@@ -205,8 +205,8 @@ class SettlesWhatWaits(Broker):
 
 @caught_by(
     "test_a_message_that_came_back_is_delivered_before_those_published_after_it",
-    "test_messages_released_together_keep_their_original_order",
-    "test_messages_that_two_owners_release_in_any_order_keep_their_places",
+    "test_messages_requeued_together_keep_their_original_order",
+    "test_messages_that_two_owners_requeue_in_any_order_keep_their_positions",
 )
 class PublishesWhatIsReleasedAnew(Broker):
     def settle(self, settlements, then_take=None):
@@ -271,7 +271,7 @@ class WaitsInSettle(Broker):
         return settled
 
 
-@caught_by("test_then_take_sees_what_the_same_settlement_released_and_published")
+@caught_by("test_then_take_sees_what_the_same_settlement_requeued_and_published")
 class ClaimsBeforeItSettles(Broker):
     def settle(self, settlements, then_take=None):
         deliveries = tuple(self.take(then_take.queues, then_take.limit, 0.0)) if then_take else ()

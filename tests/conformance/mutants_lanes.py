@@ -53,7 +53,7 @@ class SkipsNoLane(Broker):
     "test_a_listener_is_woken_by_a_freed_lane_and_is_quiet_while_lanes_are_blocked",
     "test_deleting_the_first_message_frees_a_lane_and_deleting_another_does_not",
     "test_deleting_a_delayed_first_message_wakes_a_waiting_consumer",
-    "test_a_cancelled_message_is_delivered_in_its_place_with_the_mark",
+    "test_a_cancelled_message_is_delivered_in_its_position_with_the_mark",
 )
 class NeverFreesALane(Broker):
     def open(self):
@@ -65,7 +65,7 @@ class NeverFreesALane(Broker):
     "test_an_ordered_lane_delivers_one_message_at_a_time_to_any_owner",
     "test_a_message_for_a_lane_whose_only_message_is_claimed_waits",
     "test_a_message_that_is_sent_again_with_a_lane_goes_last",
-    "test_a_message_with_an_eta_takes_its_place_when_it_is_published",
+    "test_a_message_with_an_eta_takes_its_position_when_it_is_published",
     "test_deleting_a_dead_letter_does_not_free_its_lane_again",
     "test_ordered_lanes_go_by_age_among_the_messages_without_a_lane",
     "test_any_number_of_ordered_lanes_take_one_turn_together",
@@ -102,7 +102,7 @@ class PutsRetriesLast(Broker):
 
 
 @caught_by(
-    "test_a_released_message_stays_first",
+    "test_a_requeued_message_stays_first",
     "test_a_parked_message_stays_first_until_it_is_revived_cancelled_or_deleted",
 )
 class FreesALaneWithEveryVerdict(Broker):

@@ -58,8 +58,8 @@ class TestRedisBroker(Untidy, BrokerSuite):
             pytest.skip("without CLIENT UNBLOCK a listener subscribes, and the confirmation counts as one more wakeup")
         super().test_a_listener_is_woken_by_a_publish_and_is_quiet_after_draining()
 
-    def test_a_listener_is_woken_by_a_release_a_delayed_publish_and_a_resumed_queue(self):
+    def test_a_listener_is_woken_by_a_requeue_a_delayed_publish_and_a_resumed_queue(self):
         if KVROCKS:
             # Its lists are polled. The sender of the leftovers would learn of that only after a second.
             self.reopen()
-        super().test_a_listener_is_woken_by_a_release_a_delayed_publish_and_a_resumed_queue()
+        super().test_a_listener_is_woken_by_a_requeue_a_delayed_publish_and_a_resumed_queue()

@@ -53,7 +53,7 @@ _THREADS = 4
 _ROUNDS = 3
 """How often the calls to a server that does not answer are repeated, after those that have found it so."""
 _CUTS = 12
-"""The number of places at which the replies to a publish are cut off."""
+"""The number of positions at which the replies to a publish are cut off."""
 _PASSING = (BrokerUnavailable, BrokerMisconfigured, BackendUnavailable, BackendMisconfigured)
 
 

@@ -14,7 +14,7 @@ EXAMPLES_VARIABLE = "CELERIAC_TEST_EXAMPLES"
 """Environment variable with the number of random histories that a model-based test tries."""
 
 
-def run_histories(machine: str, suite: Any, steps: int, *, same: bool) -> None:
+def run_histories(machine: str, suite: Any, operations: int, *, same: bool) -> None:
     """Run a Hypothesis state machine.
 
     The number of histories is ``CELERIAC_TEST_EXAMPLES`` if set, else `suite.histories`.
@@ -22,7 +22,7 @@ def run_histories(machine: str, suite: Any, steps: int, *, same: bool) -> None:
     Args:
         machine: The state machine class as ``module:name``.
         suite: The suite instance that creates the stores.
-        steps: The maximum number of steps per history.
+        operations: The maximum number of operations per history.
         same: Use the same histories on every run and do not shrink failures. Otherwise randomize and shrink.
     """
     from hypothesis import HealthCheck, Phase, settings
@@ -32,7 +32,7 @@ def run_histories(machine: str, suite: Any, steps: int, *, same: bool) -> None:
         type("Machine", (load(machine),), {"suite": suite}),
         settings=settings(
             max_examples=int(os.environ.get(EXAMPLES_VARIABLE, str(suite.histories))),
-            stateful_step_count=steps,
+            stateful_step_count=operations,
             # A store may be slow on a loaded machine, which is not a failure.
             deadline=None,
             suppress_health_check=(HealthCheck.too_slow, HealthCheck.filter_too_much),

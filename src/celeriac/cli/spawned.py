@@ -218,5 +218,5 @@ def _make_worker(app: Celeriac, launch: Launch, modules_fd: int = -1) -> AppWork
     worker.main_pid = launch.parent_pid
     worker.reloader = Reloader(config.workdir, config.loaded_at, modules_fd)
     worker.reloader.main_pid = launch.parent_pid
-    worker.create_steps(config, app._celeriac.load_tasks())
+    worker.create_bootsteps(config, app._celeriac.load_tasks())
     return worker

@@ -12,7 +12,7 @@ Authors of adapters use the suites in `celeriac_conformance`, and the faulty net
 How the sandbox joins a test
 ----------------------------
 
-Read `sandbox.py` first, and then `node.py`, which runs the real engine one step at a time.
+Read `sandbox.py` first, and then `node.py`, which runs the real engine one iteration at a time.
 
 The fixtures of an async test belong to its event loop, so `loops.py` runs coroutine tasks on that loop. A task that is
 sent in a database transaction must not run before the commit, but the sandbox stores its messages in memory.

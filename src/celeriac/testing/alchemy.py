@@ -39,8 +39,8 @@ class UncommittedSends:
 
     def add(self, transaction: Any, messages: Sequence[Message]) -> None:
         """Keep messages for a session or a connection, to any database. Raises BrokerRejected for anything else."""
-        holder = unscoped(transaction)
-        connection = connection_of(holder)
+        session = unscoped(transaction)
+        connection = connection_of(session)
         if not isinstance(connection, Connection):
             raise BrokerRejected(
                 "transaction: the sandbox cannot see the commit of a driver's own connection; pass a SQLAlchemy "
@@ -50,7 +50,7 @@ class UncommittedSends:
         if is_autocommit(connection):
             self._publish(messages)
         else:
-            self._sends.append(_Send(messages, innermost, None if holder is connection else holder.get_transaction()))
+            self._sends.append(_Send(messages, innermost, None if session is connection else session.get_transaction()))
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -64,7 +64,7 @@ class UncommittedSends:
             outer = _innermost(transaction.connection)
             for send in sends:
                 if outer is None:
-                    self._release(send)
+                    self._send_now(send)
                 elif send.transaction is transaction:
                     send.transaction = outer
 
@@ -81,13 +81,13 @@ class UncommittedSends:
             return
         for send in self._sends_on(session.bind):
             if send.session_transaction in (None, session.get_transaction()):
-                self._release(send)
+                self._send_now(send)
 
     def _sends_on(self, connection: object) -> list[_Send]:
         active_sends = (send for send in tuple(self._sends) if send.transaction.is_active)
         return [send for send in active_sends if send.transaction.connection is connection]
 
-    def _release(self, send: _Send) -> None:
+    def _send_now(self, send: _Send) -> None:
         self._sends.remove(send)
         self._publish(send.messages)
 

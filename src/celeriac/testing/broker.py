@@ -25,7 +25,7 @@ class BrokerHooks(NamedTuple):
     """Called with the messages that were stored."""
     on_topic: Callable[[str, bytes], None]
     """Called with each broadcast, because the node of a sandbox has no thread that listens."""
-    hold: Callable[[Sequence[Message]], bool]
+    keep_back: Callable[[Sequence[Message]], bool]
     """Called with the messages to publish. Returns True if it keeps them until the caller's transaction commits."""
     is_consumed: Callable[[str], bool]
     """Returns whether the sandbox runs the tasks of a queue."""
@@ -64,7 +64,7 @@ class SandboxBroker(MemoryBroker):
 
     def publish(self, messages: Sequence[Message]) -> None:
         """Store and report messages, unless the caller is in a transaction."""
-        if self._hooks.hold(messages):
+        if self._hooks.keep_back(messages):
             return
         with self._hooks.lock:
             super().publish(messages)
@@ -81,9 +81,9 @@ class SandboxBroker(MemoryBroker):
 
 
 class SandboxProducer(MessageProducer):
-    """A producer that passes the messages of the option `transaction` to `hold`."""
+    """A producer that passes the messages of the option `transaction` to `keep_back`."""
 
-    hold: Callable[[object, Sequence[Message]], None]
+    keep_back: Callable[[object, Sequence[Message]], None]
 
     def _transaction_writer(self) -> Callable[[object, Sequence[Message]], None]:
-        return self.hold
+        return self.keep_back

@@ -157,10 +157,10 @@ class CrashInjector:
 
     def _watch(self, rule: _CrashRule, calling: str) -> None:
         """Patch the function `calling` so that calling it from a task body crashes, as the rule specifies."""
-        owner_path, _, name = calling.rpartition(".")
+        container_path, _, name = calling.rpartition(".")
         try:
-            owner = pkgutil.resolve_name(owner_path)
-            original = getattr(owner, name)
+            container = pkgutil.resolve_name(container_path)
+            original = getattr(container, name)
         except (ValueError, ImportError, AttributeError) as exc:
             raise ValueError(f"calling={calling!r} cannot be found: {exc}") from exc
 
@@ -171,9 +171,9 @@ class CrashInjector:
             return original(*args, **kwargs)
 
         # On a class, the attribute may be a static method or inherited.
-        was = vars(owner).get(name, _ABSENT)
-        setattr(owner, name, staticmethod(dies) if isinstance(was, staticmethod) else dies)
-        rule.undo = lambda: delattr(owner, name) if was is _ABSENT else setattr(owner, name, was)
+        was = vars(container).get(name, _ABSENT)
+        setattr(container, name, staticmethod(dies) if isinstance(was, staticmethod) else dies)
+        rule.undo = lambda: delattr(container, name) if was is _ABSENT else setattr(container, name, was)
 
 
 def _consume(rule: _CrashRule, message: Message) -> bool:

@@ -36,9 +36,9 @@ class _Block:
 
     def __init__(self, depth: int) -> None:
         self.depth = depth
-        self.held: list[Message | PendingChange] = []
+        self.kept_back: list[Message | PendingChange] = []
         self.savepoints: dict[str, int] = {}
-        """For each savepoint that was created in it, the length of `held` at that time."""
+        """For each savepoint that was created in it, the length of `kept_back` at that time."""
 
 
 class _SandboxChanges:
@@ -48,10 +48,10 @@ class _SandboxChanges:
         self._blocks = blocks
 
     def add(self, change: PendingChange) -> None:
-        self._blocks[-1].held.append(change)
+        self._blocks[-1].kept_back.append(change)
 
     def surviving(self) -> Sequence[PendingChange]:
-        return [each for block in self._blocks for each in block.held if isinstance(each, PendingChange)]
+        return [each for block in self._blocks for each in block.kept_back if isinstance(each, PendingChange)]
 
     def revokes(self, task_id: str) -> bool:
         return any(task_id in change.revoked_ids for change in self.surviving())
@@ -102,11 +102,11 @@ class SandboxTransactions:
         """Run `call` where the ORM runs awaited queries."""
         return sync_to_async(call)()
 
-    def hold(self, messages: Sequence[Message]) -> bool:
+    def keep_back(self, messages: Sequence[Message]) -> bool:
         """Keep messages until the caller's block ends. Return False if there is none."""
         block = self.current()
         if block is not None:
-            block.held += messages
+            block.kept_back += messages
         return block is not None
 
     @contextmanager
@@ -153,13 +153,13 @@ class SandboxTransactions:
             create(connection, savepoint)
             block = self.current()
             if block is not None and connection.alias == self._alias:
-                block.savepoints[savepoint] = len(block.held)
+                block.savepoints[savepoint] = len(block.kept_back)
 
         def on_rollback(connection: Any, savepoint: str) -> None:
             roll_back(connection, savepoint)
             block = self.current()
             if block is not None and connection.alias == self._alias and savepoint in block.savepoints:
-                del block.held[block.savepoints[savepoint] :]
+                del block.kept_back[block.savepoints[savepoint] :]
 
         with mock.patch.multiple(BaseDatabaseWrapper, _savepoint=on_create, _savepoint_rollback=on_rollback):
             yield
@@ -191,13 +191,13 @@ class SandboxTransactions:
         For a block at depth 1, this is called twice: by Django's ``on_commit``, and then by `_end`. The first call
         empties the block, so nothing is sent twice.
         """
-        held = block.held
-        block.held = []
+        kept_back = block.kept_back
+        block.kept_back = []
         outer = self.current()
         if outer is not None:
-            outer.held += held
+            outer.kept_back += kept_back
             return
 
-        if messages := [each for each in held if isinstance(each, Message)]:
+        if messages := [each for each in kept_back if isinstance(each, Message)]:
             self._on_commit(messages)
-        apply_changes(each for each in held if isinstance(each, PendingChange))
+        apply_changes(each for each in kept_back if isinstance(each, PendingChange))

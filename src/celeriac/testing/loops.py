@@ -148,7 +148,7 @@ class AwaitingLoop:
 
     def _cancel_tasks(self) -> None:
         for task in self._tasks:
-            self.loop.call_soon(task.cancel)  # after its first step, so that it reports the cancellation
+            self.loop.call_soon(task.cancel)  # after it has begun, so that it reports the cancellation
 
     def _give_up_if_stalled(self, outcome: Future[Any]) -> None:
         """If the loop does not run, cancel the outcome of a coroutine that has not started, or raise RuntimeError."""

@@ -1,14 +1,14 @@
-"""The sandbox's worker: a node and its children on one thread, advanced one step at a time.
+"""The sandbox's worker: a node and its children on one thread, advanced one iteration at a time.
 
 Messages go through the production code for taking, deciding (`celeriac._core.engine`), executing
 (`celeriac.worker.child.execute`) and committing. Only processes, sockets and waiting are simulated: a child is a slot on the
 caller's thread, and its death is an exception.
 
-The sandbox calls `SandboxNode.turn` repeatedly. As in a real node, what has happened is passed to the engine as
+The sandbox calls `SandboxNode.iterate` repeatedly. As in a real node, what has happened is passed to the engine as
 *events* (`ev`), and the engine answers with *effects* (`fx`) for the node to carry out. A *job* is a message that the
 engine has given to a child, and `seq` is the job's number.
 
-A job runs inside `turn`. If its task waits for the result of another task, the wait calls `turn` again, and another
+A job runs inside `iterate`. If its task waits for the result of another task, the wait calls `iterate` again, and another
 child runs that task further down the same stack. Several children can therefore be running at once.
 """
 
@@ -211,7 +211,7 @@ class SandboxNode:
         self._children: dict[int, _Child] = {}
         self._events: list[ev.Event] = []
         """The events that the engine has not seen yet."""
-        self._held: dict[Receipt, Message] = {}
+        self._unacked: dict[Receipt, Message] = {}
         """The messages that are claimed and not yet settled. A crash point at a commit needs their task names."""
         self._demand = 0
         """The number of messages that the engine has asked for, or 0 once some have been delivered."""
@@ -230,10 +230,10 @@ class SandboxNode:
 
     # ------------------------------------------------------------ public interface
 
-    def turn(self) -> bool:
-        """Perform the next step that is possible now. Return False if there is none.
+    def iterate(self) -> bool:
+        """Perform the next action that is possible now. Return False if there is none.
 
-        The step is the first of these that applies:
+        The action is the first of these that applies:
 
         1. If the engine has seen all events, an idle child runs its next job.
         2. The engine handles the waiting events, with any change of the paused tasks and any timer that is due.
@@ -345,7 +345,7 @@ class SandboxNode:
     def _started_events(self) -> list[ev.Event]:
         """Return a `JobStarted` for each running job whose start the engine has not been told yet.
 
-        A job usually ends within one turn, and the engine then learns only of its end. Its start is reported when the
+        A job usually ends within one iteration, and the engine then learns only of its end. Its start is reported when the
         engine has to act while the job runs: at a timer, at a revocation, or when the job waits for another task.
         """
         seen: list[ev.Event] = []
@@ -356,7 +356,7 @@ class SandboxNode:
         return seen
 
     def _arrived(self, delivery: Delivery) -> ev.Arrival:
-        self._held[delivery.receipt] = delivery.message
+        self._unacked[delivery.receipt] = delivery.message
         delivery = self._revoked.apply_to(delivery)
         try:
             return ev.Arrival(delivery, decode_head(delivery.message, self._config.results.accept))
@@ -613,7 +613,7 @@ class SandboxNode:
             settlements.append(Settlement(item.receipt, item.verdict, records, item.follow_ups))
 
         messages = [
-            self._held.pop(one.receipt) for one in settlements if one.receipt is not None and one.receipt in self._held
+            self._unacked.pop(one.receipt) for one in settlements if one.receipt is not None and one.receipt in self._unacked
         ]
         if self._dies("before_commit", messages):
             return

@@ -1,8 +1,8 @@
 """`Sandbox`: run an app's tasks inside a test, with the production engine, an in-memory store and a virtual clock.
 
 While it is open, a sandbox replaces the app's connections and clock with its own. Its worker is a `SandboxNode`, which
-has no thread and does nothing until `Sandbox._turn` lets it perform one step, such as claiming a message or running a
-task. `drain`, `advance` and every wait for a result are loops around `_turn`.
+has no thread and does nothing until `Sandbox._iterate` lets it perform one action, such as claiming a message or running a
+task. `drain`, `advance` and every wait for a result are loops around `_iterate`.
 
 A running task may wait for a result too, so these loops can nest. They may also be entered from several threads, and
 `Sandbox._call_exclusively` lets only one thread at a time run the node.
@@ -157,7 +157,7 @@ class Sandbox:
         self._hooks = BrokerHooks(
             on_messages=self._record_sent,
             on_topic=self._on_control,
-            hold=self._hold,
+            keep_back=self._keep_back,
             is_consumed=self._is_consumed,
             lock=threading.RLock(),
         )
@@ -206,7 +206,7 @@ class Sandbox:
 
         self._results = SandboxResultConsumer(make_backend, self.clock, self)
         producer = SandboxProducer(make_broker, lambda: self._transactions)
-        producer.hold = self._hold_in
+        producer.keep_back = self._keep_back_in
         connections: dict[str, Any] = {
             "operations": Operations(app, make_broker),
             "state_store": StateConnection(make_backend, self.app.conf),
@@ -243,7 +243,7 @@ class Sandbox:
                 task_failure.connect(self._note_failure)
                 undo.callback(task_failure.disconnect, self._note_failure)
 
-            # If a step above raises, the stack undoes the earlier ones. From here on, `__exit__` does.
+            # If a line above raises, the stack undoes the earlier ones. From here on, `__exit__` does.
             self._undo = undo.pop_all()
         return self
 
@@ -270,10 +270,10 @@ class Sandbox:
             on_commit=lambda messages: app._celeriac.producer.broker().publish(messages),
         )
 
-    def _hold(self, messages: Sequence[Message]) -> bool:
-        return self._transactions is not None and self._transactions.hold(messages)
+    def _keep_back(self, messages: Sequence[Message]) -> bool:
+        return self._transactions is not None and self._transactions.keep_back(messages)
 
-    def _hold_in(self, transaction: object, messages: Sequence[Message]) -> None:
+    def _keep_back_in(self, transaction: object, messages: Sequence[Message]) -> None:
         """Keep messages until `transaction` commits. Raises BrokerRejected if the app's own broker would."""
         app = self.app
         name = broker_row(broker_url(app.conf, for_writing=True)).name
@@ -351,7 +351,7 @@ class Sandbox:
 
     def _drain(self) -> list[SandboxRun]:
         first = len(self.ran)
-        while self._turn():
+        while self._iterate():
             if len(self.ran) - first > _RUNS_MAX:
                 raise RuntimeError(
                     f"more than {_RUNS_MAX} runs in one drain; the last was {self.ran[-1].task}. If it sends itself "
@@ -549,7 +549,7 @@ class Sandbox:
         return found
 
     def _run_until(self, poll: Callable[[], Sequence[T]], wait_s: float, mode: WaitMode) -> Sequence[T]:
-        """Alternate between polling and running a step. When no step is possible, move the clock or end the wait.
+        """Alternate between polling and an action of the node. When none is possible, move the clock or end the wait.
 
         The clock moves to the next timed event, except that a wait with a timeout does not pass its end. If there is no
         such event, `mode` decides:
@@ -566,7 +566,7 @@ class Sandbox:
             self._forget_received(found, failed_before)
             if found:
                 return found
-            if self._turn():
+            if self._iterate():
                 continue
 
             if mode is WaitMode.SHARED and self._worker_node().is_busy:
@@ -703,15 +703,15 @@ class Sandbox:
         if not is_same_loop:
             context_with(None).run(preloads.unload)
 
-    def _turn(self) -> bool:
-        """Let the node perform one step, and return whether there was one. A node that has crashed is discarded."""
+    def _iterate(self) -> bool:
+        """Let the node perform one action, and return whether there was one. A node that has crashed is discarded."""
         if (borrowed := borrowed_loop.get()) is not None and borrowed.is_cancelled:
             raise asyncio.CancelledError
 
         node = self._worker_node()
         self._depth += 1
         try:
-            moved = node.turn()
+            moved = node.iterate()
         finally:
             self._depth -= 1
 

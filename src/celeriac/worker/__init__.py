@@ -53,7 +53,7 @@ The *green* pools, gevent and eventlet, need a patched standard library, but the
 threads. Only the process that runs a green pool is therefore patched (`_core/runtime/patching.py`, ADR 20).
 
 With ``--single-process`` there is only the main process (`single_process.py`). Its main thread runs the tasks, and
-takes the turns of the node's loop while it has no job (`_core/pools/inline.py`).
+runs the iterations of the node's loop while it has no job (`_core/pools/inline.py`).
 
 Workers without fork
 --------------------

@@ -94,20 +94,20 @@ class PoolSize:
         pool = self._pool
         # The node holds tasks that are in no child yet (`backlog`), tasks in its children (`hosts`), and tasks with
         # a limit that are waiting for a slot.
-        held = len(pool.backlog) + sum(len(child.in_flight) - child.waits for child in tuple(pool.hosts))
-        held += pool.limited_ready + len(pool.limited_behind)
+        claimed = len(pool.backlog) + sum(len(child.in_flight) - child.waits for child in tuple(pool.hosts))
+        claimed += pool.limited_ready + len(pool.limited_behind)
 
         queues = self._queues()
         if queues and self._broker.admin is not None:
             # More slots do not raise a worker's own rate limit, whatever other workers are doing.
             this_worker = WorkerRecord(name="", queues=tuple(queues), seen_at=0.0)
             try:
-                return held + self._counter.count_ready(queues, max(_READY_MAX, 2 * self.num_processes), [this_worker])
+                return claimed + self._counter.count_ready(queues, max(_READY_MAX, 2 * self.num_processes), [this_worker])
             except CeleriacError:
-                return held  # the node logs the outage, and more slots would get no work
+                return claimed  # the node logs the outage, and more slots would get no work
 
         # This broker cannot count its messages, so try one more slot whenever all are busy.
-        return held + (0 < self.num_processes <= held)
+        return claimed + (0 < self.num_processes <= claimed)
 
     def _change(self, by: int) -> None:
         with self._lock:

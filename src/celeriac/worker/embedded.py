@@ -223,8 +223,8 @@ class EmbeddedWorker:
         policy = replace(config.policy, pools=(pool,))
         config = with_preloads(replace(config, policy=policy), tasks)
         warn_of_single_items(task._celeriac.policy for task in tasks.values())
-        worker.create_steps(config, tasks)
-        self.config = config = worker.config  # a step may have changed it
+        worker.create_bootsteps(config, tasks)
+        self.config = config = worker.config  # a bootstep may have changed it
 
         records = records_needed([pool])
         slot_table = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)

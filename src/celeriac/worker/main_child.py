@@ -69,7 +69,7 @@ _QUIT_S = 2.0
 """Seconds that a main process has for `worker_shutdown` and its exit handlers while a task of it is still running."""
 
 
-class MainChildOwner(Protocol):
+class MainChildSupervisor(Protocol):
     """What `MainChild` needs from the supervisor."""
 
     slot_table: SlotTable | None
@@ -93,8 +93,8 @@ class MainChild:
     must keep its id: it is asked to execute its command line again, and the worker ends if it dies.
     """
 
-    def __init__(self, owner: MainChildOwner, rendezvous: Rendezvous, pool: str) -> None:
-        self._owner = owner
+    def __init__(self, supervisor: MainChildSupervisor, rendezvous: Rendezvous, pool: str) -> None:
+        self._supervisor = supervisor
         self._pool = pool
         self._has_launcher = bool(rendezvous.launcher_pid)
         self._public_pid = rendezvous.launcher_pid or rendezvous.pid
@@ -129,7 +129,7 @@ class MainChild:
         self.exit_code: int | None = None
         """The code with which user code in the main process has asked the worker to exit."""
 
-        owner.selector.register(self._rendezvous, selectors.EVENT_READ, self._read_rendezvous)
+        supervisor.selector.register(self._rendezvous, selectors.EVENT_READ, self._read_rendezvous)
         if self._has_launcher:
             self._rendezvous.send(Supervising(os.getpid(), *own_ids(), own_groups()), [0, 1, 2])
 
@@ -151,7 +151,7 @@ class MainChild:
         kills = signum == (ABANDON if self._pool == "solo" else Signals.SIGKILL)
         for request in [request for request in self._requests if request.child == child and kills]:
             self._requests.remove(request)
-            self._owner.notify_node(ChildExited(child, 0, "was not needed"))
+            self._supervisor.notify_node(ChildExited(child, 0, "was not needed"))
 
         if self._serving is None or self._serving.child != child:
             return
@@ -159,10 +159,10 @@ class MainChild:
             self._end_process()
             return
 
-        if self._pool == "solo" and self._owner.slot_table is not None:
+        if self._pool == "solo" and self._supervisor.slot_table is not None:
             # The signal itself would end the process, or be taken for a shutdown. The process therefore gets
             # `SOFT_SIGNAL`, and reads the number of the intended signal from shared memory.
-            self._owner.slot_table.name_signal(self._serving.record, signum)
+            self._supervisor.slot_table.name_signal(self._serving.record, signum)
         send_signal(self.pid, SOFT_SIGNAL)
 
     def on_shutting_down(self, message: ShuttingDown) -> None:
@@ -238,12 +238,12 @@ class MainChild:
 
         request = self._requests.popleft()
         self._serving = request
-        table = self._owner.slot_table_file
+        table = self._supervisor.slot_table_file
         assert table is not None  # the node shares it before it requests a child
 
         node_data, main_data = descriptor_pair()
         node_control, main_control = descriptor_pair()
-        self._owner.notify_node(ChildSpawned(request.child, self.pid), [node_data, node_control])
+        self._supervisor.notify_node(ChildSpawned(request.child, self.pid), [node_data, node_control])
         serve = ServePool(request, ShareSlotTable(table.offset, table.size))
         self._channel.send(serve, [main_data, main_control, table.fd])
         for descriptor in (node_data, main_data, node_control, main_control):
@@ -274,19 +274,19 @@ class MainChild:
 
     def _report_exit(self, status: str) -> None:
         if self._serving is not None:
-            self._owner.notify_node(ChildExited(self._serving.child, self.pid, status))
+            self._supervisor.notify_node(ChildExited(self._serving.child, self.pid, status))
             self._serving = None
 
     def _on_process_ended(self, status: str) -> None:
         self._disconnect()
         if self._is_expected and self._requests:  # it could not import the app
-            self._owner.notify_node(ChildExited(self._requests.popleft().child, 0, status))
+            self._supervisor.notify_node(ChildExited(self._requests.popleft().child, 0, status))
             self._failed_starts += 1
             if self._failed_starts == _FAILED_STARTS_MAX:
                 # This process and the node may hold what the import needs: the first import's memory, locks or devices.
                 text = "no new main process could start in %d attempts; restarting the whole worker"
                 log.error(text, _FAILED_STARTS_MAX, extra={"action": "main_cannot_start"})
-                self._owner.on_signal(Signals.SIGHUP, "supervisor")
+                self._supervisor.on_signal(Signals.SIGHUP, "supervisor")
 
         self._report_exit(status)
         self.pid = 0
@@ -298,16 +298,16 @@ class MainChild:
     def _stop_without_main(self) -> None:
         """Let the node count the crash of a main process that nobody can replace, and then end the worker."""
         time.sleep(_CONTAINER_EXIT_S)
-        self._owner.selector.unregister(self._rendezvous)
+        self._supervisor.selector.unregister(self._rendezvous)
         self._on_process_ended("the main process died")
         self._is_lost = True
         self._is_stopping = True
         self._is_expected = False
-        self._owner.on_signal(Signals.SIGQUIT, "supervisor")
+        self._supervisor.on_signal(Signals.SIGQUIT, "supervisor")
 
     def _disconnect(self) -> None:
         if self._channel is not None:
-            self._owner.selector.unregister(self._channel)
+            self._supervisor.selector.unregister(self._channel)
             self._channel.close()
             self._channel = None
 
@@ -318,7 +318,7 @@ class MainChild:
                 if isinstance(message, AttachMain):
                     self._attach(message.pid, *descriptors)
                 elif isinstance(message, ForwardedSignal):
-                    self._owner.on_signal(message.signum, "launcher")
+                    self._supervisor.on_signal(message.signum, "launcher")
                 else:
                     self._read_main()
                     self._on_process_ended(message.status)
@@ -332,7 +332,7 @@ class MainChild:
         self.pid = pid
         self._is_expected = False
         self._channel = ProcessChannel(fd)
-        self._owner.selector.register(self._channel, selectors.EVENT_READ, self._read_main)
+        self._supervisor.selector.register(self._channel, selectors.EVENT_READ, self._read_main)
         self._serve_next()
 
     def _read_main(self) -> None:
@@ -356,11 +356,11 @@ class MainChild:
             # With a launcher, only its first report of each signal counts. The launcher reports real repetitions.
             if not (self._has_launcher and message.signum in self._seen_signals):
                 self._seen_signals.add(message.signum)
-                self._owner.on_signal(message.signum, "main")
+                self._supervisor.on_signal(message.signum, "main")
         elif isinstance(message, MainExited):
             self._is_replacing = True  # its tasks run until its socket closes
         elif isinstance(message, NodeCall):
-            self._owner.notify_node(message, descriptors)
+            self._supervisor.notify_node(message, descriptors)
             os.close(*descriptors)
         else:
             # `PoolEnded`: the process lives on, but to the node, its child has exited.

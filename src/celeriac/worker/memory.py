@@ -9,15 +9,15 @@ from celeriac._core.system.processes import resident_bytes
 _SAMPLES_MAX = 1000
 """Number of recent memory samples to keep."""
 _UNITS = ("B", "kB", "MB", "GB", "TB")
-_STEP = 1024
+_BYTES_PER_UNIT = 1024
 
 
 def format_size(size: float) -> str:
     """Format a number of bytes, for example as ``52.27MB``."""
     for unit in _UNITS[:-1]:
-        if size < _STEP:
+        if size < _BYTES_PER_UNIT:
             return f"{size:.2f}".rstrip("0").rstrip(".") + unit
-        size /= _STEP
+        size /= _BYTES_PER_UNIT
     return f"{size:.2f}{_UNITS[-1]}"
 
 

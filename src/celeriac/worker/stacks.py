@@ -83,7 +83,7 @@ def _from_dump(dump: str, is_alone: bool) -> TaskStack:
         note += " These are the threads that are running; the task may be one of them, or be waiting for them."
 
     stacks = stacks or [make_stack("A thread of this process", frames) for frames in threads if frames]
-    # Many threads usually wait at the same place, and the one that holds the GIL is elsewhere.
+    # Many threads usually wait at the same location, and the one that holds the GIL is elsewhere.
     return TaskStack(tuple(sorted(dict.fromkeys(stacks), key=stacks.count))[:STACKS_MAX], note)
 
 

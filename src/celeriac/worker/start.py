@@ -108,7 +108,7 @@ def run_worker(
     if config.policy.single_process:
         from celeriac.worker.single_process import SingleProcessWorker  # imported lazily: most workers fork
 
-        worker.create_steps(config, tasks)
+        worker.create_bootsteps(config, tasks)
         with beside:
             code = SingleProcessWorker(worker, tasks, signals, partial(_restart_if_asked, signals, reloader)).run()
     elif _has_store_in_memory(worker, config):
@@ -116,7 +116,7 @@ def run_worker(
             code = _run_embedded(worker, config, signals)
     elif config.spawns_all:
         raise_descriptor_limit()  # this process keeps sockets for each child, and one child may run thousands of tasks
-        worker.config = config  # the node creates the steps
+        worker.config = config  # the node creates the bootsteps
         spawner = _make_starter(worker, known_servers_fd)
         with patch_suspended(config.green_pool), beside:
             code = Supervisor(worker, tasks, signals, starter=spawner).run()
@@ -124,7 +124,7 @@ def run_worker(
         # If the main process runs the tasks, the supervisor gives up its copies of these listening sockets. They are
         # listed before the bootsteps are created, because the node needs the sockets that bootsteps open.
         listening = listening_descriptors()
-        worker.create_steps(config, tasks)
+        worker.create_bootsteps(config, tasks)
         with patch_suspended(config.green_pool):
             execs = starts_by_exec(config)
         starter = _make_starter(worker, known_servers_fd) if execs else None

@@ -60,19 +60,19 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootstepSite]:
         yield made
 
 
-def test_user_options_reach_steps_and_receivers_before_the_children_are_forked(site):
+def test_user_options_reach_bootsteps_and_receivers_before_the_children_are_forked(site):
     inherited = {"region": "north", "template": "fancy"} if FORK_IS_SAFE else {}  # a spawned child inherits nothing
     assert site.send("settings").get(WAIT_S) == inherited
     assert site.ask("stats")["region"] == "north"
 
 
-def test_a_step_keeps_a_liveness_file_fresh_with_the_timer(site):
+def test_a_bootstep_keeps_a_liveness_file_fresh_with_the_timer(site):
     for _ in range(2):
         eventually((site.folder / "alive").exists)
         (site.folder / "alive").unlink()
 
 
-def test_a_consumer_step_adds_a_task_queue(site):
+def test_a_consumer_bootstep_adds_a_task_queue(site):
     assert site.send("watched", "return", queue="extra").get(WAIT_S)
     assert [queue["name"] for queue in site.ask("active_queues")] == ["celery", *IDLE_QUEUES, "extra"]
 
@@ -174,7 +174,7 @@ def test_a_message_consumer_acknowledges_buries_and_hands_back(tmp_path, broker_
 
 
 @pytest.mark.parametrize("pool", ["prefork", "solo", pytest.param("gevent", marks=pytest.mark.proof)])
-def test_steps_start_in_order_and_stop_in_reverse_around_the_last_task(tmp_path, pool):
+def test_bootsteps_start_in_order_and_stop_in_reverse_around_the_last_task(tmp_path, pool):
     with started(tmp_path, "-P", pool, "-c", "1", "--without-heartbeat") as site:
         inherited = {"region": "nowhere", "template": "plain"} if FORK_IS_SAFE else {}
         assert site.send("settings").get(WAIT_S) == inherited
@@ -198,10 +198,10 @@ def test_steps_start_in_order_and_stop_in_reverse_around_the_last_task(tmp_path,
     ]
     assert {note["thread"] for note in life if pool == "prefork" or "step" in note} == {"user-code"}
     assert site.notes("shutting_down")[0]["given"] == ["w@box", "SIGTERM", "Warm", 0]
-    assert "stop() of the step step_jobs.Alive raised" in site.worker.output()
+    assert "stop() of the bootstep step_jobs.Alive raised" in site.worker.output()
 
 
-def test_a_step_that_cannot_start_ends_the_worker_before_it_takes_a_task(tmp_path):
+def test_a_bootstep_that_cannot_start_ends_the_worker_before_it_takes_a_task(tmp_path):
     (tmp_path / "failing.py").write_text(
         "from step_jobs import *\n"
         "class Failing(bootsteps.StartStopStep):\n"
@@ -214,7 +214,7 @@ def test_a_step_that_cannot_start_ends_the_worker_before_it_takes_a_task(tmp_pat
         result = site.send("settings")
         assert site.worker.process.wait(WAIT_S) == 78
         assert result.state == "PENDING"
-    assert "the step failing.Failing raised OSError('port in use') in start()" in site.worker.output()
+    assert "the bootstep failing.Failing raised OSError('port in use') in start()" in site.worker.output()
     assert [(note["what"], note["step"]) for note in site.notes()] == [("start", "Base"), ("stop", "Base")]
 
 

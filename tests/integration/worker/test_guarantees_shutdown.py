@@ -20,5 +20,5 @@ def test_a_storm_of_stops_loses_and_repeats_nothing(stage: Stage) -> None:
 
 @pytest.mark.proof
 @on_all_stores
-def test_tasks_that_fit_in_the_grace_period_finish_and_the_rest_are_released(stage: Stage) -> None:
+def test_tasks_that_fit_in_the_grace_period_finish_and_the_rest_are_requeued(stage: Stage) -> None:
     shutdown.stopping_finishes_what_fits(stage, grace_s=1.0, rounds=4)

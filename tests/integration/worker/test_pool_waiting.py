@@ -83,7 +83,7 @@ def test_a_parent_that_waits_is_terminated(site: Site, options: tuple[str, ...],
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("options", ONE_SLOT)
 @pytest.mark.parametrize("kind", ["sync", "async"])
-def test_a_shutdown_releases_a_waiting_parent_without_a_crash_count(
+def test_a_shutdown_requeues_a_waiting_parent_without_a_crash_count(
     site: Site, options: tuple[str, ...], kind: str
 ) -> None:
     worker = site.start_worker(*options, "--grace", "0.5", "--", "task_crash_limit=1")

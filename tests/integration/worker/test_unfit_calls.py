@@ -99,7 +99,7 @@ def test_only_a_call_that_the_function_refuses_is_parked(site):
 
 
 @pytest.mark.parametrize("site", ["sqlite", pytest.param("redis", marks=pytest.mark.proof)], indirect=True)
-def test_a_parked_call_keeps_its_place_in_the_order_and_can_be_revoked(site):
+def test_a_parked_call_keeps_its_position_in_the_order_and_can_be_revoked(site):
     first = site.send("ordered", "ann", kwargs=FRENCH)
     second = site.send("ordered", "ann")
     revoked = [site.send(kind, kind, kwargs=FRENCH) for kind in ("plain", "durable")]

@@ -22,7 +22,7 @@ FIND = FindKeptPermits(1, HOLDER, lane="", due_at=0.0)
 
 
 def new_store():
-    return MemoryBackend("memory://kept-places", {})
+    return MemoryBackend("memory://kept-permits", {})
 
 
 @pytest.fixture
@@ -31,10 +31,10 @@ def table():
     store.open()
     yield LimitTable(store.kv)
     store.close()
-    discard_memory_store("kept-places")
+    discard_memory_store("kept-permits")
 
 
-def test_an_outage_gives_no_answer_and_places_are_freed_after_it(table, request):
+def test_an_outage_gives_no_answer_and_permits_are_freed_after_it(table, request):
     is_up = threading.Event()
 
     def make_store(_feature):
@@ -57,7 +57,7 @@ def test_an_outage_gives_no_answer_and_places_are_freed_after_it(table, request)
 
 
 @pytest.mark.usefixtures("table")
-def test_places_that_are_written_too_late_are_freed(monkeypatch, request):
+def test_permits_that_are_written_too_late_are_freed(monkeypatch, request):
     monkeypatch.setattr(kept_permits, "_WRITE_WAIT_S", 0.01)
     is_up = threading.Event()
     answers = queue.SimpleQueue()
@@ -71,7 +71,7 @@ def test_places_that_are_written_too_late_are_freed(monkeypatch, request):
     assert answers.get(timeout=WAIT_S).buckets == ()
 
 
-def test_a_task_with_only_some_of_its_places_has_none(table):
+def test_a_task_with_only_some_of_its_permits_has_none(table):
     table.keep_permits(HOLDER, KeptPermits(("lock:",)), is_new=True)
     table.keep_permits(HOLDER, PLACES, is_new=False)
 

@@ -96,7 +96,7 @@ def test_after_an_outage_every_node_has_one_more_lease_to_keep_its_permits(nodes
 
 
 @pytest.mark.slow
-def test_ten_nodes_together_start_at_the_global_rate_and_take_turns(nodes, clock):
+def test_ten_nodes_together_start_at_the_global_rate_and_take_tokens(nodes, clock):
     times = []
     counts = Counter()
     for _ in range(520):
@@ -116,13 +116,13 @@ def test_ten_nodes_together_start_at_the_global_rate_and_take_turns(nodes, clock
         [SharedLimit("one", concurrency_max=1), THREE],
     ],
 )
-def test_no_place_is_kept_when_a_start_is_refused(nodes, limits):
+def test_no_permit_is_kept_when_a_start_is_refused(nodes, limits):
     assert starts(nodes[0], 1, *limits)
     assert not starts(nodes[1], 1, *limits)
     assert granted(nodes[2], 3) == 2
 
 
-def test_no_place_is_kept_when_the_rate_of_the_same_limit_refuses_the_start(nodes, clock):
+def test_no_permit_is_kept_when_the_rate_of_the_same_limit_refuses_the_start(nodes, clock):
     limit = SharedLimit("t", interval_s=1.0, concurrency_max=2)
     assert starts(nodes[0], 1, limit)
     assert not starts(nodes[1], 1, limit)
@@ -138,7 +138,7 @@ def test_a_node_that_waited_under_a_lower_rate_holds_up_no_other(nodes, clock):
     assert starts(nodes[2], 1, SharedLimit("t", interval_s=1.0))
 
 
-def test_no_turn_of_a_rate_is_used_when_another_limit_refuses_the_start(nodes):
+def test_no_token_of_a_rate_is_used_when_another_limit_refuses_the_start(nodes):
     slow = SharedLimit("slow", interval_s=60.0)
     assert granted(nodes[0], 3) == 3
     assert not starts(nodes[1], 1, slow, THREE)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from celeriac_conformance.backend.base import BackendTestBase
 from celeriac_conformance.histories import run_histories
 
-_STEPS = 20
+_OPERATIONS = 20
 
 
 class BackendModelTests(BackendTestBase):
@@ -13,4 +13,4 @@ class BackendModelTests(BackendTestBase):
 
     def test_random_histories_agree_with_the_reference(self) -> None:
         """See `celeriac_conformance.backend.machine`."""
-        run_histories("celeriac_conformance.backend.machine:BackendMachine", self, _STEPS, same=self.same_histories)
+        run_histories("celeriac_conformance.backend.machine:BackendMachine", self, _OPERATIONS, same=self.same_histories)

@@ -233,7 +233,7 @@ class BrokerAdminTests(BrokerTestBase):
         assert self.admin.revive(["again"]) == 1, "a parked message must be revivable by id"
         assert self.admin.revive() == 0, "revive() without arguments must revive nothing"
 
-    def test_reviving_deletes_the_record_of_the_failure_in_the_same_step(self) -> None:
+    def test_reviving_deletes_the_record_of_the_failure_in_the_same_request(self) -> None:
         self.needs(self.facts.atomic_commit, "shares no store with a backend")
         backend = self.open_backend()
         self.publish("a")
@@ -300,15 +300,15 @@ class BrokerAdminTests(BrokerTestBase):
 
     def test_a_cancelled_task_is_delivered_as_cancelled_wherever_its_message_was(self) -> None:
         self.admin.cancel(["before"])
-        self.publish("before", "ready", "released", "untouched")
+        self.publish("before", "ready", "requeued", "untouched")
         held = {delivery.message.id: delivery.receipt for delivery in self.take_all(4)}
         for name in ("ready", "untouched"):
             self.settle(held[name], Requeue())
-        self.admin.cancel(["ready", "released"])
-        self.settle(held["released"], Requeue())
+        self.admin.cancel(["ready", "requeued"])
+        self.settle(held["requeued"], Requeue())
         self.settle(held["before"], Requeue())
         got = {delivery.message.id: delivery.cancelled for delivery in self.take_all(4)}
-        expected = {"before": True, "ready": True, "released": True, "untouched": False}
+        expected = {"before": True, "ready": True, "requeued": True, "untouched": False}
         assert got == (expected if self.facts.cancels else dict.fromkeys(expected, False))
 
     def test_a_task_cancelled_before_it_was_sent_is_cancelled_at_its_first_delivery(self) -> None:

@@ -48,14 +48,14 @@ class BrokerBacklogTests(BrokerTestBase):
         between: Callable[[], object] = lambda: None,
         queue: str = "q",
     ) -> list[str]:
-        """Scan or change a whole queue in small steps, and return the ids."""
+        """Scan or change a whole queue in small pages, and return the ids."""
         found: list[ScannedMessage] = []
         cursor = None
         backlog = self.backlog
         while True:
-            step = backlog.change(queue, state, cursor, 7, change) if change else backlog.scan(queue, state, cursor, 7)
-            found += step.messages
-            if (cursor := step.cursor) is None:
+            page = backlog.change(queue, state, cursor, 7, change) if change else backlog.scan(queue, state, cursor, 7)
+            found += page.messages
+            if (cursor := page.cursor) is None:
                 return [each.message.id for each in found]
             between()
 
@@ -149,9 +149,9 @@ class BrokerBacklogTests(BrokerTestBase):
         assert not self.take()  # a broker may keep those elsewhere that a consumer has seen
         self.publish(*ids[600:], eta_at=time.time() + NEVER_S)
         for wanted in (["m1099"], ["m0", "m499", "m500", "m1050"]):
-            places = backlog.seek_delayed(wanted)
-            steps = [backlog.scan(queue, "delayed", cursor, SEEK_RANGE) for queue, cursor in places]
-            assert {view.message.id for step in steps for view in step.messages}.issuperset(wanted)
+            positions = backlog.seek_delayed(wanted)
+            pages = [backlog.scan(queue, "delayed", cursor, SEEK_RANGE) for queue, cursor in positions]
+            assert {view.message.id for page in pages for view in page.messages}.issuperset(wanted)
         assert not backlog.seek_delayed(["unknown"])
 
     def test_fronts_has_the_first_message_of_each_priority(self) -> None:

@@ -47,7 +47,7 @@ class _DeliveryLog:
                 self._held.add(name)
 
     def settling(self, deliveries: Sequence[Delivery]) -> list[Settlement]:
-        """Record and return settlements for the deliveries. Most are acknowledged; some are released once."""
+        """Record and return settlements for the deliveries. Most are acknowledged; some are requeued once."""
         settlements: list[Settlement] = []
         with self._lock:
             for delivery in deliveries:

@@ -17,7 +17,7 @@ from celeriac_conformance.clients import growing_durations, scale, wait_until
 
 _FAR_TOO_MANY_ROUNDS = 50
 _ORDERS = {"place": ["a", "b", "c", "d"], "front": ["b", "a", "c", "d"], "last": ["c", "d", "a", "b"]}
-"""Expected delivery order per `BrokerFacts.requeue_position`, after the first two of four messages were released in turn."""
+"""Expected delivery order per `BrokerFacts.requeue_position`, after the first two of four messages were requeued in turn."""
 
 
 class BrokerDeliveryTests(BrokerTestBase):
@@ -104,14 +104,14 @@ class BrokerDeliveryTests(BrokerTestBase):
 
     def test_a_message_that_came_back_is_delivered_before_those_published_after_it(self) -> None:
         self.needs(self.facts.ordered, "does not keep publishing order")
-        self.needs(self.facts.requeue_position != "last", "requeues released messages at the tail")
+        self.needs(self.facts.requeue_position != "last", "requeues requeued messages at the tail")
         self.publish("a", "b", "c")
         held = self.take_all(2, limit=2)
         for delivery in reversed(held):
             self.settle(delivery.receipt, Requeue())
         assert self.order(3) == ["a", "b", "c"]
 
-    def test_a_released_message_returns_to_the_declared_position(self) -> None:
+    def test_a_requeued_message_returns_to_the_declared_position(self) -> None:
         assert self._order_after(Requeue()) == _ORDERS[self.facts.requeue_position]
 
     def test_a_crashed_message_returns_to_the_declared_position(self) -> None:
@@ -131,7 +131,7 @@ class BrokerDeliveryTests(BrokerTestBase):
         self.wait_for_returns(4)
         return self.order(4)
 
-    def test_messages_released_together_keep_their_original_order(self) -> None:
+    def test_messages_requeued_together_keep_their_original_order(self) -> None:
         self.needs(self.facts.ordered, "does not keep publishing order")
         self.publish("a", "b", "c", "d")
         held = self.take_all(3, limit=3)
@@ -143,9 +143,9 @@ class BrokerDeliveryTests(BrokerTestBase):
             ["d", "a", "b", "c"] if self.facts.requeue_position == "last" else ["a", "b", "c", "d"]
         )
 
-    def test_messages_that_two_owners_release_in_any_order_keep_their_places(self) -> None:
+    def test_messages_that_two_owners_requeue_in_any_order_keep_their_positions(self) -> None:
         self.needs(
-            self.facts.ordered and self.facts.requeue_position == "place", "does not return messages to their places"
+            self.facts.ordered and self.facts.requeue_position == "place", "does not return messages to their positions"
         )
         self.needs(self.facts.lease != "connection", "sends messages to an owner before it takes them")
         self.publish(*"abcdefg")

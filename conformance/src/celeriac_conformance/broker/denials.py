@@ -23,7 +23,7 @@ class BrokerDenialTests(BrokerTestBase):
 
     def test_a_denied_queue_affects_only_the_messages_that_need_it(self) -> None:
         """Other messages of the commit are settled, and later ones are delivered. Nothing is lost or sent twice."""
-        names = ("released", "parked", "dead", "parent", "plain")
+        names = ("requeued", "parked", "dead", "parent", "plain")
         self.publish(*names)
         owner = self.broker
         self.broker = self.restricted_broker()
@@ -33,7 +33,7 @@ class BrokerDenialTests(BrokerTestBase):
         follow_ups = (self.message("allowed"), self.message("refused", "denied"))
         batches = [
             [
-                Settlement(receipts["released"], Requeue()),
+                Settlement(receipts["requeued"], Requeue()),
                 Settlement(receipts["parked"], Bury("unknown", parked=True)),
                 Settlement(receipts["dead"], Bury("given up")),
             ],
@@ -54,7 +54,7 @@ class BrokerDenialTests(BrokerTestBase):
         assert any("queue denied" in text for text in logged), f"the log does not name the queue: {logged}"
 
         self.publish("later")
-        assert sorted(ids_of(self.take_all(3))) == ["allowed", "later", "released"]
+        assert sorted(ids_of(self.take_all(3))) == ["allowed", "later", "requeued"]
         self.assert_none(because="each message was sent once")
         kept = {name for name in names if any(one.receipt == receipts[name] for one in held)}
         assert not self.broker.stale_receipts([receipts[name] for name in kept])

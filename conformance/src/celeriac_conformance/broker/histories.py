@@ -5,7 +5,7 @@ from __future__ import annotations
 from celeriac_conformance.broker.base import BrokerTestBase
 from celeriac_conformance.histories import run_histories
 
-_STEPS = 40
+_OPERATIONS = 40
 
 
 class BrokerModelTests(BrokerTestBase):
@@ -13,4 +13,4 @@ class BrokerModelTests(BrokerTestBase):
 
     def test_random_histories_agree_with_the_reference(self) -> None:
         """See `celeriac_conformance.broker.machine`."""
-        run_histories("celeriac_conformance.broker.machine:BrokerMachine", self, _STEPS, same=self.same_histories)
+        run_histories("celeriac_conformance.broker.machine:BrokerMachine", self, _OPERATIONS, same=self.same_histories)

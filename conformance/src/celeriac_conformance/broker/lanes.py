@@ -95,7 +95,7 @@ class BrokerLaneTests(BrokerTestBase):
         self.settle(delivery.receipt, follow_ups=(replace(delivery.message, eta_at=eta_at, body=b"[1]"),))
 
     def change(self, ids: Sequence[str], act: Callable[[Message], Any], makes_ready: bool = False) -> None:
-        """Change some of the waiting messages of the queue, in small steps."""
+        """Change some of the waiting messages of the queue, in small pages."""
         if self.broker.backlog is None:
             pytest.skip(f"{self.facts.name} has no backlog")
         change = Change(lambda each: act(each.message) if each.message.id in ids else "keep", makes_ready)
@@ -193,7 +193,7 @@ class BrokerLaneTests(BrokerTestBase):
         got = self.order(8)
         assert (sorted(got[:5]), sorted(got[5:])) == (["a0", "a1", "a2", "b0", "p0"], ["a3", "b1", "p1"])
 
-    def test_a_released_message_returns_to_its_place_in_its_lane(self) -> None:
+    def test_a_requeued_message_returns_to_its_position_in_its_lane(self) -> None:
         self.fair(*_numbered("a", 4))
         self.broker.settle([Settlement(each.receipt, Requeue()) for each in self.take_all(2)])
         got = self.take_all(4)
@@ -228,10 +228,10 @@ class BrokerLaneTests(BrokerTestBase):
 
     def test_delayed_and_revived_messages_wait_in_their_lane(self) -> None:
         self.fair("a0", "a1")
-        buried, released = self.only("a0", "a1")
+        buried, requeued = self.only("a0", "a1")
         self.lanes.skip_lanes(frozenset("a"))
         self.settle(buried.receipt, Bury("why"))
-        self.settle(released.receipt, Requeue(after_s=0.05))
+        self.settle(requeued.receipt, Requeue(after_s=0.05))
         self.fair("a2", "b0", eta_at=time.time() + 0.1)
         self.admin.revive(["a0"])
         self.only("b0")
@@ -322,7 +322,7 @@ class BrokerLaneTests(BrokerTestBase):
         acks = [Settlement(each.receipt, Ack()) for each in self.only("a0", "b0", "c0")]
         assert sorted(ids_of(self.broker.settle(acks, ClaimRequest(("q",), 10)).deliveries)) == ["a1", "b1", "c1"]
 
-    def test_a_released_message_stays_first(self) -> None:
+    def test_a_requeued_message_stays_first(self) -> None:
         self.ordered("a0", "a1")
         for verdict in (Requeue(), Requeue(crashed=True), Requeue(after_s=0.1)):
             self.settle(self.only("a0")[0].receipt, verdict)
@@ -344,10 +344,10 @@ class BrokerLaneTests(BrokerTestBase):
 
     def test_a_lane_that_is_stuck_retrying_or_parked_delays_no_other(self) -> None:
         self.ordered(*(f"{lane}{number}" for lane in "abcde" for number in range(3)))
-        _, retried, parked, released, free = self.only("a0", "b0", "c0", "d0", "e0")
+        _, retried, parked, requeued, free = self.only("a0", "b0", "c0", "d0", "e0")
         self.retry(retried, time.time() + NEVER_S)
         self.settle(parked.receipt, _PARK)
-        self.settle(released.receipt, Requeue(after_s=NEVER_S))
+        self.settle(requeued.receipt, Requeue(after_s=NEVER_S))
         self.settle(free.receipt)
         self.drain("e1", "e2")
 
@@ -366,7 +366,7 @@ class BrokerLaneTests(BrokerTestBase):
         self.settle(plain.receipt, follow_ups=(self.in_lane("a9"),))
         self.drain("a0", "a1", "a9")
 
-    def test_a_message_with_an_eta_takes_its_place_when_it_is_published(self) -> None:
+    def test_a_message_with_an_eta_takes_its_position_when_it_is_published(self) -> None:
         self.ordered("a0")
         self.ordered("a1", eta_at=time.time() + 0.2)
         self.ordered("a2")
@@ -422,13 +422,13 @@ class BrokerLaneTests(BrokerTestBase):
             *([lambda: self.admin.cancel(["a0"])] if self.facts.cancels else []),
             lambda: self.admin.drop(["a0"]),
         ]
-        for step in returns:
+        for action in returns:
             self.settle(self.only("a0")[0].receipt, _PARK)
             self.only()
-            step()
+            action()
         self.drain("a1")
 
-    def test_a_cancelled_message_is_delivered_in_its_place_with_the_mark(self) -> None:
+    def test_a_cancelled_message_is_delivered_in_its_position_with_the_mark(self) -> None:
         self.needs(self.facts.cancels, "cannot cancel")
         self.ordered("a0", "a1", "a2")
         self.fair("b0")
@@ -442,17 +442,17 @@ class BrokerLaneTests(BrokerTestBase):
 
     def test_the_next_message_of_a_lane_wakes_a_waiting_consumer(self) -> None:
         self.ordered(*_numbered("a", 4))
-        holder = self.broker
+        owner = self.broker
         other = self.open_broker()
         (held,) = self.only("a0")
         verdicts: list[Verdict] = [Ack(), Bury("why"), _PARK]
         for number, verdict in enumerate(verdicts, 1):
             call = self.waiting_worker(other)
-            holder.settle([Settlement(held.receipt, verdict)])
+            owner.settle([Settlement(held.receipt, verdict)])
             if verdict is _PARK:
                 self.admin.drop([held.message.id])
             self.assert_woken(call, f"a{number}")
-            (held,), holder, other = call.result(prompt_s()), other, holder
+            (held,), owner, other = call.result(prompt_s()), other, owner
 
     def test_lanes_that_are_freed_together_wake_a_consumer_each(self) -> None:
         self.ordered("a0", "a1", "b0", "b1", "c0", "c1")
@@ -546,9 +546,9 @@ class BrokerLaneTests(BrokerTestBase):
             cursor = None
             found = list[str]()
             while cursor is not None or not found:
-                step = backlog.scan("q", None, cursor, 2)
-                found = [*found, *(each.message.id for each in step.messages)]
-                cursor = step.cursor
+                page = backlog.scan("q", None, cursor, 2)
+                found = [*found, *(each.message.id for each in page.messages)]
+                cursor = page.cursor
             assert (sorted(found), backlog.measure("q").waiting) == (sorted([*ready, "b0"]), 12)
 
     def test_a_queue_that_has_only_lanes_is_listed_and_sampled(self) -> None:
@@ -599,11 +599,11 @@ class BrokerLaneTests(BrokerTestBase):
     def test_a_paused_lane_delivers_to_nobody_until_it_is_resumed(self) -> None:
         self.ordered("a0", "a1")
         self.fair("b0", "c0")
-        first, released, _ = self.only("a0", "b0", "c0")
+        first, requeued, _ = self.only("a0", "b0", "c0")
         self.fair("b1", priority="high")
         self.lanes.pause_lanes("q", ["a", "b", "d"], "ünïcode label")
         self.settle(first.receipt)
-        self.settle(released.receipt, Requeue())
+        self.settle(requeued.receipt, Requeue())
         self.fair("c1", "d0", "p0")
         self.fair("b2", queue="other")
         self.reopen()

@@ -74,7 +74,7 @@ class BrokerMachine(RuleBasedStateMachine):
     def teardown(self) -> None:
         """Take all remaining messages to check that none was lost, then close the broker."""
         try:
-            if sys.exc_info()[0] is None:  # do not mask the error of a failed step
+            if sys.exc_info()[0] is None:  # do not mask the error of a failed operation
                 self._empty()
         finally:
             self.broker.close()

@@ -106,7 +106,7 @@ class ReferenceBroker:
         """Return whether a take from `queues` has to deliver something."""
         return bool(self.deliverable(queues))
 
-    def _has_place(self, entry: ReferenceMessage) -> bool:
+    def _has_position(self, entry: ReferenceMessage) -> bool:
         is_preferred = self.prefers_crashed and entry.crashes > 0
         return not entry.unordered and not is_preferred
 
@@ -146,7 +146,7 @@ class ReferenceBroker:
                 _pass_over(rival, entry)
             elif same_level:
                 rival.passed_over_by.clear()
-            if self.facts.ordered and same_level and same_lane and self._has_place(rival) and self._has_place(entry):
+            if self.facts.ordered and same_level and same_lane and self._has_position(rival) and self._has_position(entry):
                 assert rival.position > entry.position, f"{rival.message.id} was published before {name}"
         entry.passed_over_by.clear()
         assert delivery.message.lane == entry.message.lane, f"the lane of {name} changed"
@@ -203,7 +203,7 @@ class ReferenceBroker:
         return stale
 
     def _requeue(self, back: Sequence[ReferenceMessage]) -> None:
-        """Reposition messages that were released together, keeping the order in which they were taken."""
+        """Reposition messages that were requeued together, keeping the order in which they were taken."""
         taken = {receipt: number for number, receipt in enumerate(self.receipts)}
         in_order = sorted(back, key=lambda each: taken[each.receipt] if each.receipt else 0)
         for entry in reversed(in_order):

@@ -44,7 +44,7 @@ class BrokerSettlementTests(BrokerTestBase):
         assert ids_of(self.take_all(1)) == ["release"]
         self.assert_none(because="one was acknowledged and one buried")
 
-    def test_a_released_message_is_delivered_again_with_a_larger_attempt(self) -> None:
+    def test_a_requeued_message_is_delivered_again_with_a_larger_attempt(self) -> None:
         self.publish("a")
         attempts = [(first := self.take_one()).receipt.attempt]
         assert not first.redelivered
@@ -57,21 +57,21 @@ class BrokerSettlementTests(BrokerTestBase):
             attempts.append(receipt.attempt)
         assert attempts == sorted(set(attempts)), f"attempts do not grow: {attempts}"
 
-    def test_a_release_with_a_delay_is_delivered_when_it_is_over_and_not_before(self) -> None:
+    def test_a_requeue_with_a_delay_is_delivered_when_it_is_over_and_not_before(self) -> None:
         self.publish("a")
         receipt = self.take_one().receipt
-        released_at = time.monotonic()
+        requeued_at = time.monotonic()
         self.settle(receipt, Requeue(after_s=0.3))
         got = self.take(wait_s=0.3 + prompt_s())
         assert ids_of(got) == ["a"]
-        assert time.monotonic() - released_at >= 0.29, "the message was redelivered early"
+        assert time.monotonic() - requeued_at >= 0.29, "the message was redelivered early"
 
-    def test_a_release_for_an_hour_is_not_delivered_now(self) -> None:
+    def test_a_requeue_for_an_hour_is_not_delivered_now(self) -> None:
         self.publish("a")
         self.settle(self.take_one().receipt, Requeue(after_s=NEVER_S))
-        self.assert_none(because="it was released for an hour")
+        self.assert_none(because="it was requeued for an hour")
 
-    def test_crashes_are_counted_by_releases_that_say_so_and_by_no_others(self) -> None:
+    def test_crashes_are_counted_by_requeues_that_say_so_and_by_no_others(self) -> None:
         self.publish("a")
         counts: list[int] = []
         for crashed in (True, False, True):
@@ -81,7 +81,7 @@ class BrokerSettlementTests(BrokerTestBase):
             self.settle(held.receipt, Requeue())
         assert counts == ([1, 1, 2] if self.facts.counts_crashes else [0, 0, 0])
 
-    def test_the_run_history_counts_releases_of_started_tasks_only(self) -> None:
+    def test_the_run_history_counts_requeues_of_started_tasks_only(self) -> None:
         self.publish("a")
         held = self.take_one()
         self.needs(held.history is not None, "keeps no run history")
@@ -150,14 +150,14 @@ class BrokerSettlementTests(BrokerTestBase):
     # ---------------------------------------------------------------- leases
 
     def test_extend_returns_exactly_the_receipts_that_are_no_longer_held(self) -> None:
-        self.publish("held", "acked", "released", "again")
+        self.publish("held", "acked", "requeued", "again")
         by_id = {delivery.message.id: delivery.receipt for delivery in self.take_all(4)}
         self.settle(by_id["acked"])
         self.settle(by_id["again"], Requeue())
         newer = self.take_one().receipt
-        self.settle(by_id["released"], Requeue(after_s=NEVER_S))
+        self.settle(by_id["requeued"], Requeue(after_s=NEVER_S))
         lost = self.broker.extend([*by_id.values(), newer], 30.0)
-        assert sorted(lost) == sorted(by_id[name] for name in ("acked", "released", "again"))
+        assert sorted(lost) == sorted(by_id[name] for name in ("acked", "requeued", "again"))
 
     def test_a_claim_that_is_extended_outlives_its_first_lease(self) -> None:
         for lease_s in growing_durations(SHORT_LEASE_S * scale(), "a lease is renewed"):
@@ -197,7 +197,7 @@ class BrokerSettlementTests(BrokerTestBase):
         other.close()
         self.sweep()
         got = self.take()
-        assert not got or time.monotonic() - began >= SHORT_LEASE_S * scale(), "closing released the claim"
+        assert not got or time.monotonic() - began >= SHORT_LEASE_S * scale(), "closing requeued the claim"
         (again,) = got or wait_until(self._swept_take, (SHORT_LEASE_S + 2.0) * scale(), "the message is redelivered")
         assert again.receipt.attempt > held[0].receipt.attempt
 
@@ -322,9 +322,9 @@ class BrokerSettlementTests(BrokerTestBase):
         self.assert_none(because="the batch was rejected as a whole")
         assert not self.broker.settle([Settlement(a, Ack()), Settlement(b, Ack())]).stale
 
-    # ---------------------------------------------------------------- claiming in the same step
+    # ---------------------------------------------------------------- claiming in the same request
 
-    def test_then_take_claims_in_the_same_step_or_is_ignored(self) -> None:
+    def test_then_take_claims_in_the_same_request_or_is_ignored(self) -> None:
         self.publish("a", "b", "c", "d")
         first = self.take_all(1, limit=1)[0]
         settled = self.broker.settle([Settlement(first.receipt, Ack())], ClaimRequest(("q",), 2))
@@ -337,7 +337,7 @@ class BrokerSettlementTests(BrokerTestBase):
         rest = self.take_all(1)
         assert sorted(ids_of([first, *settled.deliveries, *rest])) == ["a", "b", "c", "d"]
 
-    def test_then_take_sees_what_the_same_settlement_released_and_published(self) -> None:
+    def test_then_take_sees_what_the_same_settlement_requeued_and_published(self) -> None:
         self.needs(self.facts.claims_in_settle, "does not claim in settle")
         self.publish("a")
         receipt = self.take_one().receipt

@@ -38,7 +38,7 @@ def take_as_worker(broker: Broker, queues: Sequence[str], limit: int, wait_s: fl
         consumer = BrokerConsumer(broker, committer, tuple(queues), selector, SystemClock(), _ignore_report)
         with closing(consumer):
             consumer.want(limit)
-            return _step(consumer) or _wait_for_deliveries(consumer, selector, wait_s)
+            return _advance(consumer) or _wait_for_deliveries(consumer, selector, wait_s)
 
 
 def ways_to_wait(broker: Broker) -> dict[str, Take]:
@@ -63,12 +63,12 @@ def _wait_for_deliveries(
         pause_s = min(consumer.due_at, deadline) - time.monotonic()
         if selector.select(max(0.0, pause_s)):
             consumer.on_wakeup()
-        deliveries = _step(consumer)
+        deliveries = _advance(consumer)
         if deliveries or time.monotonic() >= deadline:
             return deliveries
 
 
-def _step(consumer: BrokerConsumer) -> Sequence[Delivery]:
+def _advance(consumer: BrokerConsumer) -> Sequence[Delivery]:
     for event in consumer.advance():
         if isinstance(event, Arrived):
             return event.deliveries

@@ -27,10 +27,10 @@ class BrokerTransferTests(BrokerTestBase):
 
     def test_a_transfer_lists_the_unclaimed_messages_in_the_order_of_their_lanes(self) -> None:
         transfer = self.transfer
-        self.publish("claimed", "parked", "released", queue="other")
-        _, parked, released = self.take_all(3, "other")
+        self.publish("claimed", "parked", "requeued", queue="other")
+        _, parked, requeued = self.take_all(3, "other")
         self.settle(parked.receipt, Bury("unknown", parked=True))
-        self.settle(released.receipt, Requeue(after_s=_HOUR_S, crashed=True))
+        self.settle(requeued.receipt, Requeue(after_s=_HOUR_S, crashed=True))
         later = time.time() + _HOUR_S
         self.publish("o1", "o2", lane="a", ordered=True)
         self.publish("o3", lane="a", ordered=True, eta_at=later)
@@ -44,11 +44,11 @@ class BrokerTransferTests(BrokerTestBase):
         transfer.sort_messages()
         found = {each.message.id: each for each in transfer.messages()}
         by_initial = sorted(found, key=lambda task_id: task_id[0])
-        assert by_initial == ["h1", "h2", *numbered, "o1", "o2", "o3", "o4", "parked", "released"]
+        assert by_initial == ["h1", "h2", *numbered, "o1", "o2", "o3", "o4", "parked", "requeued"]
         assert sorted(each.key for each in found.values()) == sorted(keys)
         assert found["parked"].burial == Bury("unknown", parked=True)
-        assert found["released"].crashes == 1
-        assert found["released"].message.eta_at == pytest.approx(later, abs=600)
+        assert found["requeued"].crashes == 1
+        assert found["requeued"].message.eta_at == pytest.approx(later, abs=600)
         assert found["o3"].message.eta_at == pytest.approx(later, abs=0.01)
 
     def test_a_transfer_loads_each_message_once_with_its_state(self) -> None:

@@ -58,7 +58,7 @@ class BrokerWaitTests(BrokerTestBase):
         other.publish([self.message("a")])
         self.assert_woken(call, "a")
 
-    def test_a_waiting_consumer_is_woken_by_a_release(self) -> None:
+    def test_a_waiting_consumer_is_woken_by_a_requeue(self) -> None:
         self.publish("a")
         receipt = self.take_one().receipt
         call = self.blocked_take()
@@ -115,12 +115,12 @@ class BrokerWaitTests(BrokerTestBase):
     def test_a_waiting_worker_gets_each_message_that_another_object_makes_ready(self) -> None:
         self.needs(self.broker.wakeups is not None, "has no wakeups, so a worker waits in a blocking take")
         worker = self.open_broker()
-        self.publish("released", "revived")
+        self.publish("requeued", "revived")
         receipts = {delivery.message.id: delivery.receipt for delivery in self.take_all(2)}
         self.stop_consuming()
         causes: dict[str, Callable[[], object]] = {
             "published": lambda: self.publish("published"),
-            "released": lambda: self.settle(receipts["released"], Requeue()),
+            "requeued": lambda: self.settle(receipts["requeued"], Requeue()),
             "delayed": lambda: self.publish("delayed", eta_at=time.time() + 0.1),
         }
         if self.broker.admin is not None:
@@ -189,7 +189,7 @@ class BrokerWaitTests(BrokerTestBase):
         other.publish([self.message("a")])
         assert _readable(wakeup_fd, prompt_s())
 
-    def test_a_listener_is_woken_by_a_release_a_delayed_publish_and_a_resumed_queue(self) -> None:
+    def test_a_listener_is_woken_by_a_requeue_a_delayed_publish_and_a_resumed_queue(self) -> None:
         wakeups = self._wakeups()
         admin = self.admin
         wakeup_fd = wakeups.listen(["q"])
@@ -206,15 +206,15 @@ class BrokerWaitTests(BrokerTestBase):
             wakeups.drain_wakeups()
             admin.pause("q", False)
 
-        steps: tuple[tuple[str, Callable[[], object]], ...] = (
+        actions: tuple[tuple[str, Callable[[], object]], ...] = (
             ("a release", lambda: self.broker.settle([Settlement(receipt, Requeue())])),
             ("a delayed publish", lambda: self.publish("b", eta_at=time.time() + NEVER_S)),
             ("a pause that ends", resume),
             ("wake_listener", lambda: wakeups.wake_listener("q")),
         )
-        for name, step in steps:
+        for name, action in actions:
             wakeups.drain_wakeups()
-            step()
+            action()
             assert _readable(wakeup_fd, prompt_s()), f"{name} did not make the wakeup descriptor readable"
 
     def test_has_changed_sees_each_change_by_others_once(self) -> None:

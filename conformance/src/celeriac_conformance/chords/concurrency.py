@@ -13,7 +13,7 @@ from celeriac_conformance.chords.loops import add_results_on
 from celeriac_conformance.clients import BackgroundCall, scale, sleep_for
 
 _SIZE = 7
-"""Prime, so that every step size visits all header tasks."""
+"""Prime, so that every stride visits all header tasks."""
 _CHORDS = 15
 _USERS = 3
 _DEATHS = 3

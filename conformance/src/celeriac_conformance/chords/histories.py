@@ -5,7 +5,7 @@ from __future__ import annotations
 from celeriac_conformance.chords.base import ChordTestBase
 from celeriac_conformance.histories import run_histories
 
-_STEPS = 25
+_OPERATIONS = 25
 
 
 class ChordModelTests(ChordTestBase):
@@ -13,4 +13,4 @@ class ChordModelTests(ChordTestBase):
 
     def test_random_histories_agree_with_the_reference(self) -> None:
         """See `celeriac_conformance.chords.machine`."""
-        run_histories("celeriac_conformance.chords.machine:ChordMachine", self, _STEPS, same=self.same_histories)
+        run_histories("celeriac_conformance.chords.machine:ChordMachine", self, _OPERATIONS, same=self.same_histories)

@@ -21,9 +21,9 @@ def entry_of(task: str) -> bytes:
 
 
 def add_results_on(
-    store: ChordStore, groups: Sequence[str], first: int, size: int, step: int
+    store: ChordStore, groups: Sequence[str], first: int, size: int, stride: int
 ) -> list[tuple[str, str, int]]:
-    """Record every header result of each chord, starting at index `first` and advancing by `step`.
+    """Record every header result of each chord, starting at index `first` and advancing by `stride`.
 
     Concurrent callers with different starting points record each result several times.
 
@@ -33,7 +33,7 @@ def add_results_on(
     got: list[tuple[str, str, int]] = []
     for group in groups:
         for number in range(size):
-            index = (first + number * step) % size
+            index = (first + number * stride) % size
             completed = store.add_result(header_result(group, f"{group}-{index}", index))
             if completed is not None:
                 got.append((group, f"{group}-{index}", len(set(completed.entries))))

@@ -33,8 +33,8 @@ class ChordResumingTests(ChordTestBase):
         return None if completed is None else completed.entries
 
     def _withdraw(self, tasks: str, dry_run: bool = False, group: str = "g") -> ChordFailures | None:
-        places = {task: _TASKS.index(task) for task in tasks}
-        return self.store.withdraw_failures(group, places, dry_run)
+        positions = {task: _TASKS.index(task) for task in tasks}
+        return self.store.withdraw_failures(group, positions, dry_run)
 
     def test_an_open_chord_waits_again_for_a_withdrawn_failure_but_keeps_a_success(self) -> None:
         self._begin()

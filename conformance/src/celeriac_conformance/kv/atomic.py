@@ -25,7 +25,7 @@ _BIGGEST = (1 << 63) - 1
 
 
 class KvAtomicTests(KvTestBase):
-    """Tests that each atomic operation checks and writes in one step, or changes nothing."""
+    """Tests that each atomic operation checks and writes at once, or changes nothing."""
 
     def until_absent(self, key: str, life_s: float = _SHORT_LIFE_S) -> None:
         """Wait until a short-lived key has expired."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from celeriac_conformance.histories import run_histories
 from celeriac_conformance.kv.base import KvTestBase
 
-_STEPS = 25
+_OPERATIONS = 25
 
 
 class KvModelTests(KvTestBase):
@@ -13,4 +13,4 @@ class KvModelTests(KvTestBase):
 
     def test_random_histories_agree_with_the_reference(self) -> None:
         """See `celeriac_conformance.kv.machine`."""
-        run_histories("celeriac_conformance.kv.machine:KvMachine", self, _STEPS, same=self.same_histories)
+        run_histories("celeriac_conformance.kv.machine:KvMachine", self, _OPERATIONS, same=self.same_histories)

@@ -118,7 +118,7 @@ def _limit(field: str, setting: str) -> _Assignable:
     return _Assignable(read, setting, lambda worker, limit: replace(worker.config, **{field: limit or None}))
 
 
-_create_steps = WorkController.create_steps
+_create_bootsteps = WorkController.create_bootsteps
 
 
 @extends(WorkController)
@@ -148,7 +148,7 @@ class _WorkController:
     max_concurrency = derived(lambda self: self.autoscale and self.autoscale[0])
     min_concurrency = derived(lambda self: self.autoscale[1] if self.autoscale else self.concurrency)
 
-    def create_steps(self: Any, config: Any, tasks: Any) -> None:
+    def create_bootsteps(self: Any, config: Any, tasks: Any) -> None:
         """Create the app's bootsteps, and check that the methods which the program has replaced take effect.
 
         The check raises ImproperlyConfigured. It is repeated in each child, because the app's receivers of
@@ -157,7 +157,7 @@ class _WorkController:
         from celery._overrides.check import require_effect  # it imports this module's classes
 
         self._has_fixed_pools = config.spawns_all  # then this is the node, and the main process has their sizes
-        _create_steps(self, config, tasks)
+        _create_bootsteps(self, config, tasks)
         logged = require_effect(self, logged={})
 
         def check_child(**_: Any) -> None:

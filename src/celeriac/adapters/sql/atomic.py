@@ -53,14 +53,14 @@ _LOCK = {
     MYSQL: "SELECT get_lock(concat('celeriac', %s), 0), false",
 }
 """Each returns whether it has taken the lock, and whether the transaction can read the claim and the record."""
-_HELD_ON_POSTGRESQL = (
+_LOCKS_ON_POSTGRESQL = (
     "(SELECT pid, (classid::bigint << 32) | objid::bigint AS id FROM pg_locks WHERE locktype = 'advisory' AND granted "
-    "AND objsubid = 1 AND database = (SELECT oid FROM pg_database WHERE datname = current_database())) AS held"
+    "AND objsubid = 1 AND database = (SELECT oid FROM pg_database WHERE datname = current_database())) AS taken"
 )
 _END_SESSION = {
     # The right to end a session is that of the user who has logged in, and not of a role that it has assumed.
     POSTGRESQL: "SELECT set_config('role', 'none', true), pg_terminate_backend(pid) "  # noqa: S608 - constants
-    f"FROM {_HELD_ON_POSTGRESQL} WHERE pid = {{session:d}} AND id = {{lock:d}}",
+    f"FROM {_LOCKS_ON_POSTGRESQL} WHERE pid = {{session:d}} AND id = {{lock:d}}",
     MYSQL: "KILL if(is_used_lock('celeriac{lock:d}') = {session:d}, {session:d}, 0)",
 }
 """The statements that end the database session ``session``, but only if it still holds the message lock ``lock``.
@@ -69,7 +69,7 @@ A session that has given up the lock must be left alone, because a pool may have
 """
 _UNLOCK_ON_MYSQL = "DO release_lock(concat('celeriac', %s)), release_lock(concat('celeriac', %s))"
 
-_HELD = f"SELECT 1 FROM {{}} WHERE id = %s AND attempt = %s AND state = {CLAIMED}"  # noqa: S608 - a constant
+_IS_CLAIMED = f"SELECT 1 FROM {{}} WHERE id = %s AND attempt = %s AND state = {CLAIMED}"  # noqa: S608 - a constant
 _COMPLETION = "SELECT content_type, data FROM {} WHERE name = %s"
 BROKEN = (
     "the body of an atomic task has ended its transaction, or gone on after a database error; leave commit, rollback and "
@@ -90,11 +90,11 @@ def sessions_running(conn: sa.Connection, db: Database, keys: Sequence[int | str
     """
     locks = [_lock_of(db, key) for key in keys]
     if locks and db.family == POSTGRESQL:
-        query = f"SELECT id, pid FROM {_HELD_ON_POSTGRESQL} WHERE id IN ({', '.join(map(str, locks))})"  # noqa: S608 - numbers
+        query = f"SELECT id, pid FROM {_LOCKS_ON_POSTGRESQL} WHERE id IN ({', '.join(map(str, locks))})"  # noqa: S608 - numbers
         return {row.id: row.pid for row in conn.exec_driver_sql(query)}
     if locks and db.family == MYSQL:
-        holders = conn.execute(sa.select(*(sa.func.is_used_lock(f"celeriac{lock}") for lock in locks))).one()
-        return {lock: holder for lock, holder in zip(locks, holders, strict=True) if holder is not None}
+        sessions = conn.execute(sa.select(*(sa.func.is_used_lock(f"celeriac{lock}") for lock in locks))).one()
+        return {lock: session for lock, session in zip(locks, sessions, strict=True) if session is not None}
     return {}
 
 
@@ -213,7 +213,7 @@ class SqlTaskTransaction(ABC):
         deadline = time.monotonic() + _TAKEOVER_S
         while not self._query(_LOCK[db.family], (message_lock,))[0]:
             sessions = db.read(sessions_running, db, [call.receipt.key])
-            self._require_held(call)  # after the lookup, so that none of them can be that of a later delivery
+            self._require_claimed(call)  # after the lookup, so that none of them can be that of a later delivery
             if time.monotonic() > deadline:
                 raise StoreUnavailable(
                     f"the session {[*sessions.values()]} of an earlier run cannot be ended; end it by hand"
@@ -226,7 +226,7 @@ class SqlTaskTransaction(ABC):
             raise StoreUnavailable("another message with the same task id is being run")
 
         self._query(self._savepoint)
-        self._require_held(call)
+        self._require_claimed(call)
 
         row = self._read(_COMPLETION, completion, self._name)
         # If the reads above ran in this transaction, it now has locks on the broker's tables. Rolling back to the
@@ -245,10 +245,10 @@ class SqlTaskTransaction(ABC):
             return self._query(query, parameters)
         return self._db.read(lambda conn: conn.exec_driver_sql(query, parameters).first())
 
-    def _require_held(self, call: AtomicCall) -> None:
+    def _require_claimed(self, call: AtomicCall) -> None:
         """Raise StoreUnavailable unless this delivery still has the claim on its message. Sets `_is_stale`."""
         self._is_stale = True  # also if that cannot be found out
-        if self._read(_HELD, message, call.receipt.key, call.receipt.attempt) is None:
+        if self._read(_IS_CLAIMED, message, call.receipt.key, call.receipt.attempt) is None:
             raise StoreUnavailable("its message is no longer claimed by this worker")
         self._is_stale = False
 
@@ -256,7 +256,7 @@ class SqlTaskTransaction(ABC):
         """Add the completion record, if the transaction is intact and the message is still claimed."""
         assert self._call is not None, "only the transaction of a call is recorded"
         self._require_intact()
-        self._require_held(self._call)
+        self._require_claimed(self._call)
         table = self._name_of(completion)
         self._query(
             f"INSERT INTO {table} (name, task_id, content_type, data, expires_at) VALUES (%s, %s, %s, %s, %s)",  # noqa: S608 - our own name

@@ -152,7 +152,7 @@ class SqlBackend(StateBackend):
         self.results.clean_if_due()
 
     def write_unless_ready(self, record: Record) -> None:
-        """Store a record in one atomic step, unless the task has a final state."""
+        """Store a record atomically, unless the task has a final state."""
         self._tables.notice_upgrade()
         self.database.write(self.results.write_unless_ready, record)
 

@@ -87,12 +87,12 @@ class SqlBacklog(Backlog):
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
     ) -> ScanPage:
         """Change the next waiting messages after `cursor`."""
-        step = self.scan(queue, state, cursor, limit)
-        rewritten = [(old, new) for old in step.messages if (new := change.rewrite(old)) != "keep"]
+        page = self.scan(queue, state, cursor, limit)
+        rewritten = [(old, new) for old in page.messages if (new := change.rewrite(old)) != "keep"]
         changes = [(old, None if isinstance(new, str) else rows_of([new])[0]) for old, new in rewritten]
         if not changes:
-            return ScanPage([], step.cursor)
-        return ScanPage(self._db.write(_change, queue, changes, change.makes_ready), step.cursor)
+            return ScanPage([], page.cursor)
+        return ScanPage(self._db.write(_change, queue, changes, change.makes_ready), page.cursor)
 
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
         """Return a cursor shortly before a task, if one is found."""
@@ -108,7 +108,7 @@ class SqlBacklog(Backlog):
 
     def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
         """Return the queues in which one of these tasks is a delayed message of an ordered lane."""
-        rows = self._db.read(_locate_with_work, ids, _LANE_HOLDERS)
+        rows = self._db.read(_locate_with_work, ids, _LOCKING_LANES)
         return sorted({row.queue for row in rows if row.state == DELAYED and row.precedence == ORDERED_PRECEDENCE})
 
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
@@ -222,9 +222,9 @@ def locate(conn: sa.Connection, ids: Sequence[str]) -> list[Any]:
     return [row for some in batched(ids, BATCH_ROWS) for row in conn.execute(query.where(m.task_id.in_(some)))]
 
 
-_PLACES = sa.select(m.runs_for, m.queue, m.state, m.precedence, m.id).limit(DELAYED_SEARCH_MAX)
-_DUE_NEXT = _PLACES.where(in_state(DELAYED), m.due_at > NOW).order_by(m.due_at).subquery()
-_LANE_HOLDERS = _PLACES.where(m.locked_lane.is_not(None)).order_by(m.locked_lane).subquery()
+_POSITIONS = sa.select(m.runs_for, m.queue, m.state, m.precedence, m.id).limit(DELAYED_SEARCH_MAX)
+_DUE_NEXT = _POSITIONS.where(in_state(DELAYED), m.due_at > NOW).order_by(m.due_at).subquery()
+_LOCKING_LANES = _POSITIONS.where(m.locked_lane.is_not(None)).order_by(m.locked_lane).subquery()
 """The messages that hold an ordered lane, which means that the lane's other messages have to wait for them."""
 
 

@@ -11,7 +11,7 @@ statements share a transaction. The statements themselves are in `celeriac.adapt
 - `settle` applies the verdicts, writes the results if the result backend is in the same database, inserts the
   follow-ups and claims the next messages, all in one transaction. In a few cases the claim follows in a second one. If
   all verdicts are acknowledgements, the rows are deleted without being read first. If that fails, for example because a
-  claim was lost, a slower transaction finds out which claims are still held.
+  claim was lost, a slower transaction finds out which claims are still valid.
 - `extend` renews the owner's lease, and `sweep` requeues the messages of owners whose leases have ended.
 
 A consumer learns of new messages by polling, and on PostgreSQL also by notifications (`celeriac.adapters.sql.wakeups`).
@@ -204,8 +204,8 @@ class SqlBroker(Broker):
     def become_new_owner(self) -> None:
         """Take a new identity that holds no claims."""
         self._owner = random_id()
-        self._held: set[Receipt] = set()
-        """The claims that this process knows of. `leases.renew` releases any other that the table has for the owner."""
+        self._unacked: set[Receipt] = set()
+        """The claims that this process knows of. `leases.renew` requeues any other that the table has for the owner."""
         self._ordered: dict[Receipt, Message] = {}
         """The claimed messages of ordered lanes."""
 
@@ -315,7 +315,7 @@ class SqlBroker(Broker):
         deliveries = self.database.execute(self._claim_plain, claim) if self._is_one_statement(claim) else None
         if deliveries is None:  # it needs a transaction
             deliveries = self.database.write(self._messages.claim, self._owner, self._lease_s, claim)
-        self._hold(deliveries)
+        self._note_unacked(deliveries)
         return deliveries
 
     def _is_one_statement(self, claim: ClaimRequest) -> bool:
@@ -339,17 +339,17 @@ class SqlBroker(Broker):
         """Return whether one of the queues had messages in lanes when it was last read."""
         return not self._lane_claims.queues.isdisjoint(claim.queues)
 
-    def _hold(self, deliveries: Sequence[Delivery]) -> None:
+    def _note_unacked(self, deliveries: Sequence[Delivery]) -> None:
         """Record new claims. `_forget` removes them when they are settled or lost."""
         self._bounds.claims += len(deliveries)
         self._queue_order.end_turns(deliveries)
         for each in deliveries:
-            self._held.add(each.receipt)
+            self._unacked.add(each.receipt)
             if each.message.ordered:
                 self._ordered[each.receipt] = each.message
 
     def _forget(self, receipts: Sequence[Any]) -> None:
-        self._held.difference_update(receipts)
+        self._unacked.difference_update(receipts)
         if self._ordered:
             for receipt in receipts:
                 self._ordered.pop(receipt, None)
@@ -376,7 +376,7 @@ class SqlBroker(Broker):
                 self._results.record_rejection(settlements[0].records, exc)
             raise
         self._forget([each.receipt for each in settlements])
-        self._hold(settled.deliveries)
+        self._note_unacked(settled.deliveries)
 
         if claim is not None:
             if is_claim_left:
@@ -393,7 +393,7 @@ class SqlBroker(Broker):
     ) -> _Committed:
         """Commit the settlements, together with the claim if that is possible."""
         if self.database.family == MYSQL and self._lanes_of(settlements):
-            # There, transactions that both free and take ordered lanes often deadlock on the index of held lanes.
+            # There, transactions that both free and take ordered lanes often deadlock on the index of locked lanes.
             return self._commit_transaction(settlements, follow_ups, None)._replace(is_claim_left=True)
         return self._commit_transaction(settlements, follow_ups, claim)
 
@@ -413,13 +413,13 @@ class SqlBroker(Broker):
     def _commit_acks(run: Callable[[ClaimRequest | None], _Committed], claim: ClaimRequest | None) -> _Committed:
         """Run the transaction of acknowledgements, and repeat it once if its outcome is unknown.
 
-        The repetition is safe, because it fails unless all receipts are still held, and they are only if the first
+        The repetition is safe, because it fails unless all receipts are still valid, and they are only if the first
         attempt had no effect. If it fails, the first error is raised.
         """
         try:
             return run(claim)
         except StoreUnavailable as exc:
-            # The connection was lost, perhaps before the request. If the receipts are still held, it had no effect.
+            # The connection was lost, perhaps before the request. If the receipts are still valid, it had no effect.
             if exc.maybe_done:
                 with suppress(StoreUnavailable, StoreRejected):
                     settled = run(None).result
@@ -440,7 +440,7 @@ class SqlBroker(Broker):
         follow_ups: Sequence[list[Row]],
         claim: ClaimRequest | None,
     ) -> _Committed:
-        """Delete the messages without reading them first. Fails with StoreRejected unless all were still held."""
+        """Delete the messages without reading them first. Fails with StoreRejected unless all were still valid."""
         receipts = [each.receipt for each in settlements if each.receipt is not None]
         self._messages.acknowledge(conn, self._owner, receipts)
         deliveries = self._write_and_claim(conn, settlements, follow_ups, claim)
@@ -455,15 +455,15 @@ class SqlBroker(Broker):
     ) -> _Committed:
         """Apply verdicts of any kind. A settlement whose receipt is stale has no effect."""
         verdicts = [(each.receipt, each.verdict) for each in settlements if each.receipt is not None]
-        were_held = iter(self._messages.apply(conn, self._owner, verdicts))
+        were_claimed = iter(self._messages.apply(conn, self._owner, verdicts))
         bury_acknowledged(conn, [each.verdict for each in settlements if each.receipt is None])
 
-        # `were_held` has one entry for each settlement with a receipt, in the same order.
+        # `were_claimed` has one entry for each settlement with a receipt, in the same order.
         stale: list[Receipt] = []
         applied: list[Settlement] = []
         applied_follow_ups: list[list[Row]] = []
         for settlement, rows in zip(settlements, follow_ups, strict=True):
-            if settlement.receipt is None or next(were_held):
+            if settlement.receipt is None or next(were_claimed):
                 applied.append(settlement)
                 applied_follow_ups.append(rows)
             else:
@@ -491,7 +491,7 @@ class SqlBroker(Broker):
         if self._ordered:
             freed = self._lanes_of(applied)
             self._lane_claims.note_freed(freed)
-            rows = self._with_retries_in_place(applied, follow_ups)
+            rows = self._with_retries_in_position(applied, follow_ups)
         else:
             rows = [row for some in follow_ups for row in some]
         if rows:
@@ -519,8 +519,8 @@ class SqlBroker(Broker):
         messages = map(self._ordered_message, settlements)
         return {(each.queue, each.lane) for each in messages if each is not None}
 
-    def _with_retries_in_place(self, applied: Sequence[Settlement], follow_ups: Sequence[list[Row]]) -> list[Row]:
-        """Return the rows of all follow-ups, in which a retry inherits the place of its message in an ordered lane."""
+    def _with_retries_in_position(self, applied: Sequence[Settlement], follow_ups: Sequence[list[Row]]) -> list[Row]:
+        """Return the rows of all follow-ups, in which a retry inherits the position of its message in an ordered lane."""
         retries: list[Row] = []
         others: list[Row] = []
         for settlement, rows in zip(applied, follow_ups, strict=True):
@@ -537,15 +537,15 @@ class SqlBroker(Broker):
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
         self.database.pool.limit_to_worker()
-        holds_nothing = not receipts and not self._held
-        if holds_nothing and self.wakeups.is_quiet:
+        has_no_claims = not receipts and not self._unacked
+        if has_no_claims and self.wakeups.is_quiet:
             return ()  # a new claim is valid for one lease period by itself
         is_claimed = self._bounds.is_claimed(each.key for each in receipts)
         with self._outages.request():
-            held = self.database.write(
-                leases.renew, self._owner, lease_s, self._held, is_claimed, timeout=self._lease_timeout
+            claimed = self.database.write(
+                leases.renew, self._owner, lease_s, self._unacked, is_claimed, timeout=self._lease_timeout
             )
-        lost = [receipt for receipt in receipts if receipt not in held]
+        lost = [receipt for receipt in receipts if receipt not in claimed]
         self._forget(lost)
         return lost
 

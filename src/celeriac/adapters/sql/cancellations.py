@@ -1,11 +1,11 @@
 """Finding the cancellations of claimed messages, and removing those that no message names any more.
 
-A message is cancelled through its own id or through one of its *owners*, the calls in whose name it runs
-(`celeriac._core.model.marks.cancel_scope`). The column ``runs_for`` repeats the owners, so that statements can read them. It
+A message is cancelled through its own id or through one of its *ancestors*, the calls in whose name it runs
+(`celeriac._core.model.marks.cancel_scope`). The column ``runs_for`` repeats the ancestors, so that statements can read them. It
 has no index, which would slow down every step of every workflow.
 
 A *cancellation* is a row of ``celeriac_cancellation`` with the id of a revoked call and the time of its revocation. A
-message *names* a cancellation if that id is its own or that of one of its owners, such as its workflow.
+message *names* a cancellation if that id is its own or that of one of its ancestors, such as its workflow.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def encode_ancestors(new: Message) -> str | None:
 
 def decode_ancestors(texts: Iterable[str | None]) -> set[str]:
     """Return the ids in some values of the column ``runs_for``."""
-    return {owner for text in texts if text for owner in text.split(_SEPARATOR)}
+    return {ancestor for text in texts if text for ancestor in text.split(_SEPARATOR)}
 
 
 def claim_columns(family: str) -> Sequence[Any]:
@@ -105,7 +105,7 @@ def _continue_scan(conn: sa.Connection, scan: _Scan | None) -> _Scan | None:
     """Do the next part of a scan, and return its progress, or None when it is finished.
 
     A cancellation must stay for as long as a message names it. So the scan reads all messages, a batch in each call,
-    and renews the expired cancellations of their owners. After the last batch, it renews those of the messages' own
+    and renews the expired cancellations of their ancestors. After the last batch, it renews those of the messages' own
     ids, and deletes the others that had expired when the scan began.
     """
     scan = scan or _Scan(began_at=conn.execute(sa.select(NOW)).scalar_one(), last_id=0)

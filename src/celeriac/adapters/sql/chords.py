@@ -51,13 +51,13 @@ from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.schema import chord, chord_part
 from celeriac.adapters.sql.statements import array_parameter, fetch, fetch_and_commit, submit, unindexed
 
-_ADDED, _RESULT, _FAILED, _HELD = range(4)
+_ADDED, _RESULT, _FAILED, _RESUMABLE = range(4)
 """The values of ``celeriac_chord_part.kind``.
 
-- `_ADDED`: The task was added to the header. In the log of holds, the task id is an offset and the entry a chord's id.
+- `_ADDED`: The task was added to the header. In the log of resumable chords, the task id is an offset and the entry a chord's id.
 - `_RESULT`: The task's result, with its ``header_index``.
 - `_FAILED`: That result is a failure, with its ``keep_s``.
-- `_HELD`: The task completed a chord that has failed and is kept. The entry is its offset in the log of holds.
+- `_RESUMABLE`: The task completed a chord that has failed and is kept. The entry is its offset in the log of resumable chords.
 """
 
 
@@ -67,7 +67,7 @@ class _Chord(NamedTuple):
     expected: int | None
     """The registered size of the header, or None if the chord is not registered yet."""
     added: int
-    """The number of tasks that were added to the header. A hold counts as one, which keeps the chord incomplete."""
+    """The number of tasks that were added to the header. Being resumable counts as one, which keeps the chord incomplete."""
     counted: int
     completed_by: str | None
     expires_at: float
@@ -95,12 +95,12 @@ _KINDS = sa.select(chord_part.c.task_id, chord_part.c.kind).where(
     _OF_CHORD, chord_part.c.task_id.in_(sa.bindparam("ids", expanding=True))
 )
 _FAILURES = sa.select(chord_part.c.task_id).where(_OF_CHORD, chord_part.c.kind == _FAILED)
-_IS_RESUMABLE = _OF_CHORD & (chord_part.c.kind == _HELD)
+_IS_RESUMABLE = _OF_CHORD & (chord_part.c.kind == _RESUMABLE)
 _KEEP_S = _FAILURES.with_only_columns(sa.func.max(chord_part.c.keep_s))
 _KEPT_FAILURES = _FAILURES.where(chord_part.c.keep_s > 0)
-_HOLDS = sa.select(sa.func.count()).where(_IS_RESUMABLE).scalar_subquery()
-# A hold counts as an added task, so the parts of an ordinary chord need not be searched for one.
-_SIZE = chord.c.expected + sa.case((chord.c.added > 0, chord.c.added - _HOLDS), else_=0)
+_RESUMABLE_MARKS = sa.select(sa.func.count()).where(_IS_RESUMABLE).scalar_subquery()
+# Being resumable counts as an added task, so the parts of an ordinary chord need not be searched for that mark.
+_SIZE = chord.c.expected + sa.case((chord.c.added > 0, chord.c.added - _RESUMABLE_MARKS), else_=0)
 _PROGRESS = sa.select(chord.c.counted, _SIZE.label("size")).where(
     chord.c.id == sa.bindparam("group_id"),
     chord.c.expected.is_not(None),
@@ -135,7 +135,7 @@ def _counting_statement() -> sa.Select[Any]:
         chord.c.completed_by.is_(None),
         unindexed(chord.c.expires_at) > NOW,
         chord.c.added == 0,
-        # The chord may be completed only by the task `last_id`, and only if it does not have to be held.
+        # The chord may be completed only by the task `last_id`, and only if it does not have to become resumable.
         ~is_complete | (last_id.is_not(None) & ~_KEPT_FAILURES.exists()),
         # None of the given tasks has failed before.
         ~sa.select(given.c.task_id).where(~lacks(_FAILED)).exists(),
@@ -258,7 +258,7 @@ def _count_ordinary(conn: sa.Connection, parts: Sequence[HeaderResult], last_id:
 
     This works only for an *ordinary* chord: it is registered, has neither been completed nor expired, has no added
     task, and has no earlier failure of these tasks. Only the task `last_id` may complete the chord, so with None, no
-    task may. Nor may the chord be completed if it would then have to be held. The server applies that part of
+    task may. Nor may the chord be completed if it would then have to become resumable. The server applies that part of
     `chord_outcome` itself.
     """
     chord_id = {"group_id": parts[0].group_id}
@@ -272,7 +272,7 @@ def _count_ordinary(conn: sa.Connection, parts: Sequence[HeaderResult], last_id:
         "results_ttl_s": results_ttl_s(parts[0].expires_s),
     }
 
-    submit(conn, _LOCK, chord_id)  # by itself, so that the next statement sees the rows of the previous holder
+    submit(conn, _LOCK, chord_id)  # by itself, so that the next statement sees the rows of the previous writer
     rows = fetch_and_commit(conn, _COUNT, chord_id | values)
     if not rows:
         return _Ordinary.NOT_POSSIBLE
@@ -284,7 +284,7 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
 
     Returns:
         False if this task has not completed the chord. True if it has, and the caller then reads the header results
-        after the commit. If the chord that it has completed is held, the header results are returned instead of True,
+        after the commit. If the chord that it has completed is resumable, the header results are returned instead of True,
         because a retry may change them as soon as this transaction has ended.
     """
     group_id = part.group_id
@@ -303,20 +303,20 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
         state = _withdraw(conn, group_id, state, [task_id])
         is_stored = _add_part(conn, **result)
 
-    # A failure that is counted for the first time is marked as such. It also extends the life of a held chord.
+    # A failure that is counted for the first time is marked as such. It also extends the life of a resumable chord.
     if is_first_result and part.is_failure:
         _add_part(conn, **row, kind=_FAILED, keep_s=keep_s_of(part))
-        # Only a chord with an added task can have a hold.
+        # Only a chord with an added task can be resumable.
         if state.added and conn.scalar(sa.select(1).where(_IS_RESUMABLE), {"group_id": group_id}):
             part = replace(part, expires_s=max(part.expires_s or 0, keep_s_of(part)))
 
     counted = state.counted + is_stored
-    has_become_resumable = not is_first_result and bool(conn.scalar(_HAS_PART, {**row, "kind": _HELD}))
+    has_become_resumable = not is_first_result and bool(conn.scalar(_HAS_PART, {**row, "kind": _RESUMABLE}))
     keep_s = _keep_s(conn, group_id) if is_full(state.size, counted) else 0.0
     outcome = chord_outcome(state.size, counted, keep_s=keep_s, has_become_resumable=has_become_resumable)
 
     if outcome is ChordOutcome.RESUMABLE:
-        return _hold(conn, part, state._replace(counted=counted))
+        return _make_resumable(conn, part, state._replace(counted=counted))
     if outcome is ChordOutcome.COMPLETE:
         expires_at = state.now + results_ttl_s(part.expires_s)
         _update(conn, group_id, state, None, counted=counted, completed_by=task_id, expires_at=expires_at)
@@ -344,12 +344,12 @@ def add_results(conn: sa.Connection, parts: Sequence[HeaderResult]) -> list[str]
         state = _withdraw(conn, group_id, state, failed)
         kinds = _rows_of(conn, group_id, [*by_id])
 
-    holder_ids = [task_id for task_id, kind in kinds if kind == _HELD]
+    completer_ids = [task_id for task_id, kind in kinds if kind == _RESUMABLE]
     new_parts = [
-        part for task_id, part in by_id.items() if (task_id, _RESULT) not in kinds and task_id not in holder_ids
+        part for task_id, part in by_id.items() if (task_id, _RESULT) not in kinds and task_id not in completer_ids
     ]
 
-    refused_ids = list(holder_ids)
+    refused_ids = list(completer_ids)
     rows: list[dict[str, Any]] = []
     row = {"chord_id": group_id, "kind": _RESULT}
     for part in new_parts:
@@ -378,7 +378,7 @@ def _read_failed(conn: sa.Connection, group_id: str) -> CompletedHeader:
     return replace(read_results(conn, group_id), keep_s=_keep_s(conn, group_id))
 
 
-def _hold(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHeader:
+def _make_resumable(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHeader:
     """Keep a chord that has failed, in place of the oldest others if there is no room."""
     group_id = part.group_id
     columns = chord_part.c
@@ -394,10 +394,10 @@ def _hold(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHe
     # An offset is padded, as in "00000000000000004096", so that it sorts as text.
     offset, displaced = (f"{number:020}" for number in next_offsets(part, completed.entries, int(last_offset or 0)))
     _add_part(conn, chord_id=RESUMABLE_LOG_ID, task_id=offset, kind=_ADDED, entry=group_id.encode())
-    _add_part(conn, chord_id=group_id, task_id=part.task_id, kind=_HELD, entry=offset.encode())
+    _add_part(conn, chord_id=group_id, task_id=part.task_id, kind=_RESUMABLE, entry=offset.encode())
 
     # The entries up to the offset `displaced` no longer fit. The chord of such an entry is deleted only if that entry
-    # is still its hold, because the chord may have been retried, or held again, since.
+    # is still its latest one, because the chord may have been retried, or have failed again, since.
     oldest = sa.select(columns.task_id, columns.entry).where(_OF_CHORD, columns.task_id <= displaced)
     for old_offset, entry in conn.execute(oldest.order_by(columns.task_id).limit(DROPS_MAX), log).all():
         old_chord = {"group_id": entry.decode()}
@@ -429,22 +429,22 @@ def withdraw_failures(
     counted = frozenset(task_id for task_id, kind in kinds if kind == _RESULT)
     failed = frozenset(task_id for task_id, kind in kinds if kind == _FAILED)
     total = conn.scalar(sa.select(sa.func.count()).select_from(_FAILURES.subquery()), chord_id) or 0
-    held_by = conn.scalar(sa.select(chord_part.c.task_id).where(_IS_RESUMABLE), chord_id) if total else None
-    failures = ChordFailures(total, held_by is not None, failed, counted - failed)
+    completed_by = conn.scalar(sa.select(chord_part.c.task_id).where(_IS_RESUMABLE), chord_id) if total else None
+    failures = ChordFailures(total, completed_by is not None, failed, counted - failed)
 
     if failed and not dry_run:
         if reopens(failures):
             _update(conn, group_id, state, REOPENED_CHORD_TTL_S)
-        # The `_HELD` row names the task that completed the chord. If that task is retried, its id is replaced with "".
-        # Otherwise `add_result` would take the retry for a repetition of the run that began the hold.
-        if held_by in failed:
+        # The `_RESUMABLE` row names the task that completed the chord. If that task is retried, its id is replaced with "".
+        # Otherwise `add_result` would take the retry for a repetition of the run that made the chord resumable.
+        if completed_by in failed:
             conn.execute(chord_part.update().where(_IS_RESUMABLE).values(task_id=""), chord_id)
         _withdraw(conn, group_id, state, [*failed])
     return failures
 
 
 def _withdraw(conn: sa.Connection, group_id: str, state: _Chord, failed_ids: Sequence[str]) -> _Chord:
-    """Remove the results of failed tasks, and return the new state. The last failure ends the hold."""
+    """Remove the results of failed tasks, and return the new state. The last failure reopens the chord."""
     chord_id = {"group_id": group_id}
     is_removed = chord_part.c.task_id.in_(failed_ids) & chord_part.c.kind.in_((_RESULT, _FAILED))
     conn.execute(chord_part.delete().where(_OF_CHORD, is_removed), chord_id)
@@ -481,7 +481,7 @@ def read_stored(conn: sa.Connection, row: Any) -> StoredChord:
             for part in parts
             if part.kind == _RESULT
         ],
-        completed_by=next((part.task_id for part in parts if part.kind == _HELD), row.completed_by),
+        completed_by=next((part.task_id for part in parts if part.kind == _RESUMABLE), row.completed_by),
     )
 
 

@@ -160,7 +160,7 @@ class DelayedMessages:
         if self._db.family == POSTGRESQL:
             self._refresh(self._db.execute, _promote_at_once)
         else:
-            self._refresh(self._db.write, _promote_in_steps)
+            self._refresh(self._db.write, _promote_separately)
         return True
 
     def _refresh(self, run: Callable[..., _Found], body: Callable[[sa.Connection, float], _Found]) -> None:
@@ -196,7 +196,7 @@ def _promote_at_once(conn: sa.Connection, due_from: float) -> _Found:
     return _Found([row for row in rows if row.due_at is not None], promoted=len(queues))
 
 
-def _promote_in_steps(conn: sa.Connection, due_from: float) -> _Found:
+def _promote_separately(conn: sa.Connection, due_from: float) -> _Found:
     # In this order, so that a message that becomes due between the statements is in both, not in neither.
     later = fetch(conn, _LOOKUP_LATER, {"due_from": due_from})
     ids = [row.id for row in fetch(conn, _DUE, {"due_from": due_from})]

@@ -190,10 +190,10 @@ def _count_lanes(conn: sa.Connection, queue: str, limit: int) -> LaneCounts:
 def _held_up(conn: sa.Connection, queue: str, first_ids: Mapping[str, int]) -> set[str]:
     """Return those ordered lanes in which a claimed, parked or delayed message precedes the first ready one."""
     names = list(first_ids)
-    holders = sa.select(m.locked_lane).where(m.locked_lane.in_(names), unindexed_queue == queue, m.state != IN_LANE)
+    locked_lanes = sa.select(m.locked_lane).where(m.locked_lane.in_(names), unindexed_queue == queue, m.state != IN_LANE)
     delayed = sa.select(m.lane, sa.func.min(m.id)).where(in_state(DELAYED), m.queue == queue, m.lane.in_(names))
     earliest = conn.execute(delayed.where(m.precedence == ORDERED_PRECEDENCE).group_by(m.lane))
-    return {name for name, key in earliest if key < first_ids[name]}.union(conn.scalars(holders))
+    return {name for name, key in earliest if key < first_ids[name]}.union(conn.scalars(locked_lanes))
 
 
 def _largest_lanes(conn: sa.Connection, queue: str, limit: int) -> list[Lane]:

@@ -1,4 +1,4 @@
-"""Claims from lanes. Nothing is stored for a lane: a claim steps from one lane to the next in an index of the messages.
+"""Claims from lanes. Nothing is stored for a lane: a claim goes from one lane to the next in an index of the messages.
 
 A *lane* is the part of a queue with the messages of one key, such as a customer. The lanes take turns, so that one with
 many messages does not delay the others. An *ordered* lane also delivers only one message at a time. A message's
@@ -120,11 +120,11 @@ _EARLIER = "lane <= :after"
 _IN_LANES = f"{{table}} {{by_lane}} WHERE state = {IN_LANE} AND {_AT_LEVEL}"
 _HEADS = f"SELECT lane, lane_rank, id FROM {_IN_LANES}"
 _FIRST = "ORDER BY lane, lane_rank, id LIMIT 1"
-_STEPS = f"""(WITH RECURSIVE step AS (
+_NEXT_HEADS = f"""(WITH RECURSIVE walk AS (
     ({_HEADS} AND {{among}} {_FIRST})
-    UNION ALL SELECT found.* FROM step, LATERAL ({_HEADS} AND lane > step.lane AND {{bound}} {_FIRST}) AS found
-) SELECT * FROM step)"""
-"""PostgreSQL's query for the heads of consecutive lanes. Each step of the recursion looks up the next lane."""
+    UNION ALL SELECT found.* FROM walk, LATERAL ({_HEADS} AND lane > walk.lane AND {{bound}} {_FIRST}) AS found
+) SELECT * FROM walk)"""
+"""PostgreSQL's query for the heads of consecutive lanes. Each round of the recursion looks up the next lane."""
 _NAMED = f"""SELECT found.* FROM unnest(CAST(:names AS text[])) AS listed(name),
     LATERAL ({_HEADS} AND lane = listed.name {_FIRST}) AS found"""
 """PostgreSQL's query for the heads of the lanes in ``names``."""
@@ -132,7 +132,7 @@ _GROUPS = f"""SELECT * FROM (
     SELECT lane, lane_rank, min(id) AS id FROM {_IN_LANES} AND {{among}}
     GROUP BY state, queue, precedence, lane, lane_rank ORDER BY state, queue, precedence, lane, lane_rank {{limit}}
 ) AS grouped"""
-"""What the other databases use in place of `_STEPS` and `_NAMED`. It returns a row for each lane and rank.
+"""What the other databases use in place of `_NEXT_HEADS` and `_NAMED`. It returns a row for each lane and rank.
 
 MySQL cannot start a range of an index at a value from another row, but it can jump from one group to the next.
 """
@@ -403,9 +403,9 @@ class LaneClaims:
 
         settings = [f"set_config('{name}', '{value}', true)" for name, value in _PLAN_SETTINGS.items()]
         self._levels = self._text(", ".join(_LEVELS + (_SNAPSHOT + settings if self._is_postgresql else _NEWEST)))
-        steps = partial((_STEPS if self._is_postgresql else _GROUPS).format, limit="LIMIT :count", **self._names)
-        later = steps(among="lane > :after", bound="true")
-        earlier = steps(among=_EARLIER, bound=_EARLIER)
+        heads_query = partial((_NEXT_HEADS if self._is_postgresql else _GROUPS).format, limit="LIMIT :count", **self._names)
+        later = heads_query(among="lane > :after", bound="true")
+        earlier = heads_query(among=_EARLIER, bound=_EARLIER)
         limit = " LIMIT :count" if self._is_postgresql else ""
         self._page = self._text(_PAGE, heads=f"{later} UNION ALL {earlier}{limit}")
         named = (_NAMED if self._is_postgresql else _GROUPS).format(among="lane IN :names", limit="", **self._names)
@@ -519,7 +519,7 @@ class LaneClaims:
                 shortlist.names.add(name)
 
     def give_back(self, queue: str, precedence: int, lane: str) -> None:
-        """Undo the turn of a message that was released before it started, so that its side and its lane go next.
+        """Undo the turn of a message that was requeued before it started, so that its side and its lane go next.
 
         If several messages are given back between two claims, the first of them decides.
         """
@@ -639,7 +639,7 @@ class LaneClaims:
             page = _in_turn_order(reply.all(), after)[: wanted.count_max]
             for name, first_id in _heads(page):
                 # Turns go through the names after `start`, and then wrap around to the others. The pair gives a
-                # lane's place in that order. If it does not advance, the walk has come full circle.
+                # lane's position in that order. If it does not advance, the walk has come full circle.
                 if (name <= start, name) <= (has_wrapped, after):
                     return
                 after = name

@@ -63,7 +63,7 @@ def renew(
     """Renew an owner's lease and return the receipts that it holds.
 
     A claim may have been committed although the reply never reached the owner. Nobody would run that message, and the
-    renewals would keep it claimed. So a claim that is not in `known` is released, but only if it is *old*, which means
+    renewals would keep it claimed. So a claim that is not in `known` is requeued, but only if it is *old*, which means
     that its first lease period has ended. The reply to a younger one may still be on its way.
     """
     if conn.dialect.name == POSTGRESQL:
@@ -119,8 +119,8 @@ def recover(conn: sa.Connection, db: Database, is_claimed: IsClaimed) -> tuple[i
     owners = conn.execute(sa.select(lease.c.owner, lease.c.running).where(lease.c.owner.in_({r.owner for r in rows})))
     running = {(owner, key) for owner, keys in owners for key in json.loads(keys or b"[]")}
     crashed = Requeue(crashed=True, cause=Cause.WORKER_LOST)
-    held = Requeue(cause=Cause.HELD_BY_LOST_WORKER)
-    requeue_or_bury(conn, [(row, crashed if (row.owner, row.id) in running else held) for row in rows])
+    not_started = Requeue(cause=Cause.HELD_BY_LOST_WORKER)
+    requeue_or_bury(conn, [(row, crashed if (row.owner, row.id) in running else not_started) for row in rows])
     return len(rows), atomic.sessions_running(conn, db, [row.id for row in rows])
 
 
@@ -154,7 +154,7 @@ def delete_expired(conn: sa.Connection, dead_expires_s: float | None) -> int:
     """Delete a batch of each kind of row that is no longer needed, and return the size of the largest batch."""
     # A claimed message always has a `due_at`. Saying so lets PostgreSQL use the index on that column, which covers
     # only the rows that have one.
-    holds_nothing = ~sa.exists().where(in_state(CLAIMED), m.due_at.is_not(None), m.owner == lease.c.owner)
+    has_no_claims = ~sa.exists().where(in_state(CLAIMED), m.due_at.is_not(None), m.owner == lease.c.owner)
     dead = 0
     if dead_expires_s:
         is_expired = in_state(DEAD) & (m.due_at < NOW - dead_expires_s)
@@ -164,5 +164,5 @@ def delete_expired(conn: sa.Connection, dead_expires_s: float | None) -> int:
         atomic.delete_expired(conn),
         delete_some(conn, broadcast.c.id, broadcast.c.expires_at < NOW),
         delete_some(conn, subscription.c.subscriber, subscription.c.expires_at < NOW),
-        delete_some(conn, lease.c.owner, lease.c.expires_at < NOW - _LEASE_KEEP_S, holds_nothing),
+        delete_some(conn, lease.c.owner, lease.c.expires_at < NOW - _LEASE_KEEP_S, has_no_claims),
     )

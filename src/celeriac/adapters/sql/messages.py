@@ -162,13 +162,13 @@ def _row_of(new: Message, now: float) -> Row:
 
 def as_retries(rows: Sequence[Row]) -> list[Row]:
     """Return the rows of retries in ordered lanes. The first of each lane holds it, in place of the settled message."""
-    held: set[tuple[str, str]] = set()
+    locked: set[tuple[str, str]] = set()
     retries = []
     for row in rows:
         lane = (row["queue"], row["lane"])
-        locked_lane = None if lane in held else row["lane"]
+        locked_lane = None if lane in locked else row["lane"]
         retries.append(row | {"lane_rank": RETRY, "locked_lane": locked_lane})
-        held.add(lane)
+        locked.add(lane)
     return retries
 
 
@@ -208,7 +208,7 @@ That index is partial, with the condition ``queue IS NOT NULL``, so a statement 
 LOCKS_LANE = sa.func.length(m.locked_lane) > 0
 """The condition that a message holds an ordered lane, for statements that want a few rows by their ids.
 
-With IS NOT NULL in place of the length, PostgreSQL might read the whole index of held lanes.
+With IS NOT NULL in place of the length, PostgreSQL might read the whole index of locked lanes.
 """
 
 
@@ -257,7 +257,7 @@ _LANES = sa.select(
 """One row. ``in_lane`` is NULL unless the queue has a ready message in a lane."""
 
 
-_HELD = sa.select(m.id, m.attempt, m.queue, m.precedence, m.lane, m.crashes, m.history)
+_CLAIMED_ROWS = sa.select(m.id, m.attempt, m.queue, m.precedence, m.lane, m.crashes, m.history)
 _DELIVERY_ORDER = attrgetter("precedence", "id")
 
 
@@ -341,8 +341,8 @@ class Messages:
 
         mine = (db.among(m.id, "ids"), m.owner == sa.bindparam("owner_id"))
         # These two are for PostgreSQL, whose pipeline needs long-lived statements.
-        self._held = _HELD.where(*mine).with_for_update()
-        self._delete_all = _all_or_error(message.delete().where(*mine, m.attempt == sa.bindparam("held_attempt")))
+        self._claimed_rows = _CLAIMED_ROWS.where(*mine).with_for_update()
+        self._delete_all = _all_or_error(message.delete().where(*mine, m.attempt == sa.bindparam("claimed_attempt")))
 
     def insert(self, conn: sa.Connection, rows: Sequence[Row]) -> None:
         """Add the rows of new messages and wake their consumers."""
@@ -445,26 +445,26 @@ class Messages:
         for attempt, keys in by_attempt.items():
             for ids in batched(keys, BATCH_ROWS):
                 if self.claims_in_one_statement:
-                    values = {"ids": ids, "owner_id": owner, "held_attempt": attempt, "count": len(ids)}
+                    values = {"ids": ids, "owner_id": owner, "claimed_attempt": attempt, "count": len(ids)}
                     submit(conn, self._delete_all, values)
                 elif delete_rows(conn, m.id, ids, owner=owner, attempt=attempt) != len(ids):
                     raise StoreRejected(_STALE)
 
     def apply(self, conn: sa.Connection, owner: str, verdicts: Sequence[tuple[Receipt, Verdict]]) -> list[bool]:
-        """Apply verdicts, and return for each whether its receipt was still held."""
-        held: dict[Receipt, Any] = {}
+        """Apply verdicts, and return for each whether its receipt was still valid."""
+        claimed: dict[Receipt, Any] = {}
         for ids in batched([receipt.key for receipt, _ in verdicts], BATCH_ROWS):
-            for row in self._lock_held(conn, owner, ids):
-                held[Receipt(row.id, row.attempt)] = row
+            for row in self._lock_claimed(conn, owner, ids):
+                claimed[Receipt(row.id, row.attempt)] = row
 
-        were_held: list[bool] = []
+        were_claimed: list[bool] = []
         acked: list[Receipt] = []
         returned: list[tuple[Any, Requeue | Bury]] = []
         for receipt, verdict in verdicts:
-            were_held.append(receipt in held)
-            if receipt not in held:
+            were_claimed.append(receipt in claimed)
+            if receipt not in claimed:
                 continue
-            row = held.pop(receipt)  # a second verdict for it is stale
+            row = claimed.pop(receipt)  # a second verdict for it is stale
             if isinstance(verdict, Ack):
                 acked.append(receipt)
             else:
@@ -474,12 +474,12 @@ class Messages:
 
         self.acknowledge(conn, owner, acked)
         requeue_or_bury(conn, returned)
-        return were_held
+        return were_claimed
 
-    def _lock_held(self, conn: sa.Connection, owner: str, ids: Sequence[int | str]) -> Sequence[Any]:
+    def _lock_claimed(self, conn: sa.Connection, owner: str, ids: Sequence[int | str]) -> Sequence[Any]:
         if self.claims_in_one_statement:
-            return fetch(conn, self._held, {"ids": ids, "owner_id": owner})
-        return lock_rows(conn, _HELD.where(m.owner == owner), m.id, ids)
+            return fetch(conn, self._claimed_rows, {"ids": ids, "owner_id": owner})
+        return lock_rows(conn, _CLAIMED_ROWS.where(m.owner == owner), m.id, ids)
 
 
 _NEW_STATE = sa.bindparam("new_state", type_=sa.Integer)
@@ -494,17 +494,17 @@ _REQUEUE_OR_BURY = (
 
 
 def requeue_or_bury(conn: sa.Connection, verdicts: Sequence[tuple[Any, Requeue | Bury]]) -> None:
-    """Release or bury locked messages. A burial frees an ordered lane, unless it parks the message.
+    """Requeue or bury locked messages. A burial frees an ordered lane, unless it parks the message.
 
     Each row has ``id``, ``queue``, ``crashes`` and ``history``.
     """
     changes: list[Row] = []
-    released: list[Row] = []
+    requeued: list[Row] = []
     buried: list[tuple[int, Bury]] = []
     for row, verdict in verdicts:
         if isinstance(verdict, Requeue):
-            change = _release_parameters(row, verdict)
-            released.append({"queue": row.queue, "state": change["new_state"]})
+            change = _requeue_parameters(row, verdict)
+            requeued.append({"queue": row.queue, "state": change["new_state"]})
         else:
             change = _burial_parameters(row, verdict)
             if not verdict.parked:
@@ -513,12 +513,12 @@ def requeue_or_bury(conn: sa.Connection, verdicts: Sequence[tuple[Any, Requeue |
 
     if changes:
         submit_each(conn, _REQUEUE_OR_BURY, changes)
-        notify(conn, notifications_of(released))
+        notify(conn, notifications_of(requeued))
     if buried:
         failures.index(conn, buried)
 
 
-def _release_parameters(row: Any, verdict: Requeue) -> Row:
+def _requeue_parameters(row: Any, verdict: Requeue) -> Row:
     is_delayed = verdict.after_s > 0
     return {
         "new_state": DELAYED if is_delayed else READY,

@@ -27,7 +27,7 @@ class PyMySqlConnection(pymysql.Connection):  # type: ignore[misc]
     _read_timeout: float | None
 
     def connect(self, sock: Any = None) -> None:
-        """Connect and log in. Each step may take ``connect_timeout`` seconds."""
+        """Connect and log in. Each stage may take ``connect_timeout`` seconds."""
         read_timeout_s = self._read_timeout
         self._read_timeout = self.connect_timeout
         try:

@@ -6,7 +6,7 @@ has a row in ``celeriac_subscription``.
 
 All listeners receive the same notifications in the same order. A consumer that joins or leaves sends the list of
 members as one of these notifications. From there on, each member counts the notifications for its queues, and answers
-one if the count points to its own place in the list. A consumer that is not on the list answers all, so whoever is in
+one if the count points to its own position in the list. A consumer that is not on the list answers all, so whoever is in
 doubt claims.
 """
 
@@ -33,7 +33,7 @@ _SUCCESSORS = 2
 """How many members claim when one leaves.
 
 A member may have left because it is full, so more messages may be waiting. If those that claim become full and leave
-too, each wakes this many more. A large number of new messages thus reaches all members in a few steps.
+too, each wakes this many more. A large number of new messages thus reaches all members in a few rounds.
 """
 
 s = subscription.c

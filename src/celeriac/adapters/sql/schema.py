@@ -186,7 +186,7 @@ message = sa.Table(
         postgresql_where=sa.text(f"lane IS NOT NULL AND state <= {DELAYED}"),
     ),
     # MySQL's check for duplicates also locks the next entry of the index. The rows of a sender's open transaction have
-    # no held lane, so with that column first they sort before all held lanes, and are never the next entry.
+    # no locked lane, so with that column first they sort before all locked lanes, and are never the next entry.
     sa.Index(
         "celeriac_message_locked_lane",
         "locked_lane",
@@ -294,7 +294,7 @@ broadcast = sa.Table(
 
 
 class Upgrade(NamedTuple):
-    """The step from one version of a component to the next."""
+    """The change from one version of a component to the next."""
 
     statements: Callable[[sa.Connection], Iterable[Any]]
     """Returns the statements for this database without running them. New tables and indexes need none."""

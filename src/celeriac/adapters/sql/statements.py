@@ -150,7 +150,7 @@ class SqlAttempt:
         self.notifications = []
         self.may_have_committed = self._is_write
         if self.pipeline is None:
-            self._commit_in_steps(notifications)
+            self._commit_separately(notifications)
         else:
             self._commit_at_once(self.pipeline, notifications)
         self._is_transaction = False
@@ -167,7 +167,7 @@ class SqlAttempt:
             pipeline.add(*_notifying(notifications)).is_optional = True
         pipeline.send()
 
-    def _commit_in_steps(self, notifications: Sequence[Notification]) -> None:
+    def _commit_separately(self, notifications: Sequence[Notification]) -> None:
         if not self._begin:
             self.conn.commit()
         elif self._is_transaction:

@@ -39,7 +39,7 @@ from celeriac.adapters.sql.statements import BulkInsert, notify
 _PAGE_ROWS = 200
 _WAITING = schema.message.select().where((m.state + 0).in_((IN_LANE, READY, DELAYED, PARKED)))
 """``state + 0`` makes each page a range of the primary key."""
-_TURN = sa.case((m.locked_lane.is_not(None), -2), (m.lane_rank == RETRY, -1), else_=m.precedence)
+_DELIVERY_RANK = sa.case((m.locked_lane.is_not(None), -2), (m.lane_rank == RETRY, -1), else_=m.precedence)
 """The number by which `SqlBrokerTransfer.messages` sorts, before the id. It reproduces the order of delivery.
 
 It is the message's ``precedence``, which is its priority with the smallest number first. Two negative numbers put
@@ -141,8 +141,8 @@ class SqlBrokerTransfer(_SqlTransfer, BrokerTransfer):
 
     def messages(self) -> Iterator[StoredMessage]:
         """Yield the ready, delayed and parked messages."""
-        for (turn,) in sorted(self._read(_WAITING.with_only_columns(_TURN).distinct())):
-            for row in self._rows(_WAITING.where(turn == _TURN), m.id):
+        for (rank,) in sorted(self._read(_WAITING.with_only_columns(_DELIVERY_RANK).distinct())):
+            for row in self._rows(_WAITING.where(rank == _DELIVERY_RANK), m.id):
                 message = decode_message(row.data)
                 if row.state == DELAYED:
                     message = replace(message, eta_at=row.due_at)

@@ -174,7 +174,7 @@ class SqlWakeups(Wakeups):
 
         self._probe_at = -math.inf
         """The monotonic time at which `has_changed` makes the next probe."""
-        self._probe_holds_until = -math.inf
+        self._probe_valid_until = -math.inf
         """The monotonic time until which the findings of the last probe are relied on."""
         self._needs_sweeps = True
         self._polls_until = -math.inf
@@ -347,7 +347,7 @@ class SqlWakeups(Wakeups):
     @property
     def is_quiet(self) -> bool:
         """Whether there is nothing to sweep before the next probe. Thread-safe."""
-        return not self._needs_sweeps and time.monotonic() < self._probe_holds_until and self._listener.is_listening
+        return not self._needs_sweeps and time.monotonic() < self._probe_valid_until and self._listener.is_listening
 
     def is_claiming(self) -> bool:
         """Return whether notifications suffice: each new message leads to a claim without a poll.
@@ -366,27 +366,27 @@ class SqlWakeups(Wakeups):
 
     def probe_if_late(self) -> None:
         """Keep a consumer quiet that is too busy to call `has_changed`. Thread-safe; raises a store error."""
-        if time.monotonic() >= self._probe_holds_until and self._can_probe():
+        if time.monotonic() >= self._probe_valid_until and self._can_probe():
             self._read_probe()
 
     def _read_probe(self) -> Any:
         """Return the row of `_PROBE`, after noting which polls, sweeps and lookups it calls for."""
         now = time.monotonic()
-        holds_s = self._probe_each_s + _PROBE_LATE_S
-        values = {"queues": list(self._queues.values()), "soon_s": holds_s}
+        valid_s = self._probe_each_s + _PROBE_LATE_S
+        values = {"queues": list(self._queues.values()), "soon_s": valid_s}
         began_at = time.time()
         (found,) = self._db.read(fetch, _PROBE, values, timeout=self._timeout)
 
         self._tables.note_creation(found.created_at)
         self._tables.note_probe(is_current=not found.needs_sweeps)
         if found.has_in_lanes and self._has_left_in_lanes(self._queues.values()):
-            self._poll_for(holds_s)
+            self._poll_for(valid_s)
 
         self.delays.note_clock(found.read_at, began_at)
         self.delays.note_probe(found.due_at)
         self.saw_parked = found.has_parked
         self._needs_sweeps = found.needs_sweeps
-        self._probe_holds_until = now + holds_s
+        self._probe_valid_until = now + valid_s
         return found
 
     def probe(self) -> bool:

@@ -249,7 +249,7 @@ def _requeue_dead(conn: ClockedConnection, rows: Iterable[_DeadRow]) -> list[str
     for row in sorted(rows):
         conn.execute("delete from dead where key=?", (row.key,))
         state = StateRow(row.queue, row.rank, row.attempt, crashes=0)
-        if row.parked:  # it has kept its place in an ordered lane
+        if row.parked:  # it has kept its position in an ordered lane
             messages_sql.enqueue(conn, row.key, state, due_at=None)
         else:
             messages_sql.enqueue_as_new(conn, row.key, state, due_at=None)

@@ -108,7 +108,7 @@ class SqliteBackend(StateBackend):
             store.notify_waiters(records, all_stored)
 
     def write_unless_ready(self, record: Record) -> None:
-        """Store a record in one atomic step, unless the task has a final state."""
+        """Store a record atomically, unless the task has a final state."""
         store = self._handle.checked_store()
         if store.main.write(write_unless_ready, record):
             store.notify_waiters([record], all_stored=False)  # a final state may overtake the notification

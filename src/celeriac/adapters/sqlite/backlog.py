@@ -76,7 +76,7 @@ _FRONT_LANES_MAX = 100
 """How many lanes of a priority are searched for its oldest message."""
 _NEAR_MAX = 2000
 """How many messages are searched for a task id, from each key that `_search_starts` yields."""
-_BATCH_PLACES_MAX = 25
+_BATCH_READS_MAX = 25
 """How many such ranges of messages are searched one after another, from the time at which the id was generated."""
 _FROM_KEY = "select key, data from message where key>=? order by key"
 _NEAR = f"select key, data from ({_FROM_KEY} limit ?) where instr(data, ?)"  # noqa: S608 - our own constant
@@ -96,16 +96,16 @@ class SqliteBacklog(Backlog):
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
     ) -> ScanPage:
         """Change the next waiting messages after `cursor`."""
-        step = self.scan(queue, state, cursor, limit)
+        page = self.scan(queue, state, cursor, limit)
         changes: list[tuple[ScannedMessage, PackedMessage | None]] = []
-        for old in step.messages:
+        for old in page.messages:
             rewritten = change.rewrite(old)
             if rewritten == "delete":
                 changes.append((old, None))
             elif rewritten != "keep":
                 changes.append((old, messages_sql.pack([rewritten])[0]))
         if not changes:
-            return ScanPage([], step.cursor)
+            return ScanPage([], page.cursor)
 
         changed = self._handle.connection().write(
             _change, self._handle.store.queues, queue, changes, change.makes_ready
@@ -114,7 +114,7 @@ class SqliteBacklog(Backlog):
         freed = {queue for old in changed if old.message.ordered}
         for target in freed | {new.queue for _, new in changes if new is not None}:
             self._handle.store.notify_queue(target)
-        return ScanPage(changed, step.cursor)
+        return ScanPage(changed, page.cursor)
 
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
         """Return a cursor shortly before a task, if one is found."""
@@ -149,33 +149,33 @@ def _read(
     conn: ClockedConnection, queue: str, start: Position, limit: int, *, until: float = math.inf, skip: int = 0
 ) -> list[ScannedMessage]:
     """Return the messages of one part after `start`. `until` bounds the due time or rank, and `skip` is an offset."""
-    part, place, key = start
+    part, sort_value, key = start
     column, sources = _PARTS[part]
     now = conn.clock.wall()
 
     # Two ranges, because SQLite does not seek to a pair of values that ends with the rowid.
-    ranges = (f"{column}=:place and key>:key", f"{column}>:place and {column}<=:until")
+    ranges = (f"{column}=:sort_value and key>:key", f"{column}>:sort_value and {column}<=:until")
     columns = f"select {column}, key, attempt, crashes from"
     selects = [f"{columns} {source} and {each}" for source in sources for each in ranges]
     rows = conn.execute(
         f"select {column}, w.key, attempt, crashes, data from ({' union all '.join(selects)} "  # noqa: S608
         f"order by {column}, key limit :limit offset :skip"
         f") w cross join message m on m.key=w.key order by {column}, w.key",
-        {"queue": queue, "place": place, "key": key, "limit": limit, "until": until, "skip": skip},
+        {"queue": queue, "sort_value": sort_value, "key": key, "limit": limit, "until": until, "skip": skip},
     )
 
     found: list[ScannedMessage] = []
-    for place, key, attempt, crashes, data in rows:
-        is_delayed = part == _DUE_PART and place > now
+    for sort_value, key, attempt, crashes, data in rows:
+        is_delayed = part == _DUE_PART and sort_value > now
         scanned = ScannedMessage(
             decode_or_placeholder(key, data),
             "delayed" if is_delayed else "ready",
-            place if is_delayed else None,
+            sort_value if is_delayed else None,
             attempt,
             crashes,
             # A key is the microsecond at which its message was accepted.
             stored_at=key / 1e6,
-            cursor=encode_cursor(part, place, key),
+            cursor=encode_cursor(part, sort_value, key),
         )
         found.append(scanned)
     return found
@@ -218,11 +218,11 @@ class _Waiting(NamedTuple):
 
 def _find_waiting(conn: ClockedConnection, queue: str, cursor: str) -> _Waiting | None:
     """Return the state row at a cursor, or None if the message no longer waits there."""
-    part, place, key = decode_position(cursor)
+    part, sort_value, key = decode_position(cursor)
     column, sources = _PARTS[part]
-    values = {"queue": queue, "place": place, "key": key}
+    values = {"queue": queue, "sort_value": sort_value, "key": key}
     for source in sources:
-        clause = f"from {source} and {column}=:place and key=:key"
+        clause = f"from {source} and {column}=:sort_value and key=:key"
         due_column = "null" if source == _READY else "due_at"
         row = conn.execute(f"select {due_column}, queue, rank, attempt, crashes {clause}", values).fetchone()
         if row is not None:
@@ -264,7 +264,7 @@ def _replace(conn: ClockedConnection, waiting: _Waiting, data: bytes, target: in
     conn.execute("update message set data=? where key=?", (data, waiting.key))
     stays = target == waiting.state.queue
     if stays and waiting.is_blocked:
-        # A message stays in its queue only if it is made ready. This one keeps its place in its lane, and loses its
+        # A message stays in its queue only if it is made ready. This one keeps its position in its lane, and loses its
         # delay.
         conn.execute("update ordered set due_at=null where key=?", (waiting.key,))
         return
@@ -276,7 +276,7 @@ def _replace(conn: ClockedConnection, waiting: _Waiting, data: bytes, target: in
 
 
 def _seek(conn: ClockedConnection, queue: str, state: WaitingState, task_id: str) -> str | None:
-    """Look for a task among the messages at the places that its id suggests."""
+    """Look for a task among the messages at the positions that its id suggests."""
     if (at := created_at(task_id)) is None:
         return None
     needle = task_id.encode(errors="replace")
@@ -292,15 +292,15 @@ def _seek(conn: ClockedConnection, queue: str, state: WaitingState, task_id: str
 
 def _seek_delayed(conn: ClockedConnection, text: bytes) -> list[tuple[str, str]]:
     """Return the queues and cursors before the delayed messages with `text`. Neighbouring messages share a cursor."""
-    places = []
+    cursors = []
     for queue_id, queue in conn.execute(_WITH_DELAYED).fetchall():
         values = {"queue": queue_id, "text": text, "now": conn.clock.wall(), "limit": DELAYED_SEARCH_MAX}
         covered_until = 0
         for index, (due_at, has_text, key) in enumerate(conn.execute(_DELAYED_WITH_TEXT, values)):
             if has_text and index >= covered_until:
-                places.append((queue, encode_cursor(_DUE_PART, due_at, key - 1)))
+                cursors.append((queue, encode_cursor(_DUE_PART, due_at, key - 1)))
                 covered_until = index + SEEK_RANGE
-    return places
+    return cursors
 
 
 def _search_starts(conn: ClockedConnection, queue: str, task_id: str, at: float) -> Iterator[int]:
@@ -318,7 +318,7 @@ def _search_starts(conn: ClockedConnection, queue: str, task_id: str, at: float)
     start = int(at * 1e6)
     # The calls of a batch get their ids one by one, and are stored together when the batch ends. Many messages with
     # earlier ids can therefore come first, and the search moves on until it meets a later id.
-    for _ in range(_BATCH_PLACES_MAX):
+    for _ in range(_BATCH_READS_MAX):
         yield start
         row = conn.execute(f"{_FROM_KEY} limit 1 offset ?", (start, _NEAR_MAX)).fetchone()
         if row is None or (created_at(decode_or_placeholder(*row).id) or math.inf) > at:
@@ -340,7 +340,7 @@ def _sample(conn: ClockedConnection, queue: str, state: WaitingState, size: int,
     until = now if state == "ready" else math.inf
 
     found: list[ScannedMessage] = []
-    # `starts` has the place from which to read on in each remaining part, and `passed` counts the messages before it.
+    # `starts` has the sort value from which to read on in each remaining part, and `passed` counts the messages before it.
     passed = 0
     for index in spread(total, size):
         while starts:
@@ -424,7 +424,7 @@ def _next_tasks(conn: ClockedConnection, queues: Sequence[str], limit: int) -> s
         ranks = [head.rank for head in islice(heads, count)]
         heads.close()
         shares = [conn.execute(_NEXT_IN_LANE, (queue, rank, count // len(ranks))).fetchall() for rank in ranks]
-        names |= _tasks_of(conn, [row for turn in zip_longest(*shares) for row in turn if row is not None])
+        names |= _tasks_of(conn, [row for one_each in zip_longest(*shares) for row in one_each if row is not None])
     return names
 
 

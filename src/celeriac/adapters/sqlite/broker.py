@@ -270,8 +270,8 @@ class SqliteBroker(Broker):
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew the lease on all of this broker's claims and return the receipts that it no longer holds."""
-        held = self._handle.checked_store().renewal.write(self._owner.renew_claims, lease_s)
-        return [receipt for receipt in receipts if receipt not in held]
+        claimed = self._handle.checked_store().renewal.write(self._owner.renew_claims, lease_s)
+        return [receipt for receipt in receipts if receipt not in claimed]
 
     def register_owner(self, slot_table_bytes: int) -> SlotTableFile | None:
         """Lock a region of the file ``<database>-nodes``, and return it as the memory for the worker's slot table.

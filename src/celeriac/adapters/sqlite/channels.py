@@ -29,7 +29,7 @@ from celeriac._core.system.notifications import (
 )
 
 # File that holds the database's path, so that the directory of a deleted database can be removed.
-_OWNER = "database"
+_DATABASE_NOTE = "database"
 _LOST_AFTER_S = 3600.0
 _CLEAN_MAX = 1000
 POLL_INTERVAL_S = 0.05
@@ -102,9 +102,9 @@ def runtime_dir(path: str) -> str | None:
                 Path(folder).mkdir(mode=0o700)
             if not is_private_dir(folder):
                 return None
-        owner = Path(database_dir, _OWNER)
-        if not owner.exists():
-            owner.write_bytes(os.fsencode(path))
+        note = Path(database_dir, _DATABASE_NOTE)
+        if not note.exists():
+            note.write_bytes(os.fsencode(path))
     except OSError:
         return None
     return database_dir
@@ -116,8 +116,8 @@ def clean_runtime_dir(folder: str) -> None:
         for path in Path(folder).iterdir():
             if path.name.startswith("q-") and is_abandoned(str(path)):
                 path.unlink()
-        if [path.name for path in Path(folder).iterdir()] == [_OWNER]:
-            Path(folder, _OWNER).unlink()
+        if [path.name for path in Path(folder).iterdir()] == [_DATABASE_NOTE]:
+            Path(folder, _DATABASE_NOTE).unlink()
             Path(folder).rmdir()
 
 
@@ -126,7 +126,7 @@ def remove_orphaned_dirs(folder: str) -> None:
     for other in list(Path(folder).parent.iterdir())[:_CLEAN_MAX]:
         with suppress(OSError):
             is_old = time.time() - other.stat().st_mtime > _LOST_AFTER_S
-            if is_old and not Path(os.fsdecode(Path(other, _OWNER).read_bytes())).exists():
+            if is_old and not Path(os.fsdecode(Path(other, _DATABASE_NOTE).read_bytes())).exists():
                 for left in other.iterdir():
                     left.unlink()
                 other.rmdir()

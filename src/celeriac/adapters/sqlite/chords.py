@@ -25,7 +25,7 @@ kind of row      ``chord``           ``task_id``                                
 ===============  ==================  =========================================  ====================================
 header task      key of the chord    id of the task                             index of the task in the header
 mark of failure  key of the chord    `_FAILED` + id of the failed task          seconds for which it can be retried
-mark of hold     key of the chord    `_HELD` + id of the task that completed    offset of the hold
+mark of hold     key of the chord    `_RESUMABLE` + id of the task that completed    offset of the hold
                                      the chord, and so began the hold
 mark in the log  key of the log      offset of a hold, as text                  key of the held chord
 ===============  ==================  =========================================  ====================================
@@ -70,7 +70,7 @@ from celeriac.adapters.sqlite.store import StoreHandle
 # Each write removes more expired rows than it can add, so that they never accumulate.
 _REMOVE_WITH_EACH_WRITE = 4
 _LIFE = "expires_at=:wall + :ttl, expires_monotonic=:mono + :ttl, boot_id=:boot"
-# `size` is the registered size of the header. `extra_size` counts the tasks that were added later, and one for a hold.
+# `size` is the registered size of the header. `extra_size` counts the tasks that were added later, and one if it is resumable.
 _FIND = f"select key, size + extra_size, counted, completed_by, {ALIVE} from chord where id=:id"  # noqa: S608 - our own text, here and below
 _NEW = "insert into chord(id, completed_by, expires_at, expires_monotonic, boot_id) values(:id, :task, :wall + :ttl, :mono + :ttl, :boot)"
 # Ends a chord: without an id it is no longer found, and it counts as expired. `remove_expired` deletes its rows later.
@@ -99,7 +99,7 @@ _COMPLETE = f"update chord set id=:id, {_LIFE} where key=:key"  # noqa: S608
 _RESULTS = "\nresults"
 """Ends the id of the row that has the results of a completed chord."""
 _FAILED = "\nfailed "
-_HELD = "\nheld "
+_RESUMABLE = "\nresumable "
 """The prefixes of the ``task_id`` of marks, as in the table above."""
 _MARK = "insert into chord_part(chord, task_id, position) values(:key, :mark, :position)"
 _UNMARK = "delete from chord_part where chord=:key and task_id=:mark"
@@ -107,9 +107,9 @@ _UNMARK = "delete from chord_part where chord=:key and task_id=:mark"
 _MARKS = "from chord_part where chord=:key and task_id>=:mark and task_id<rtrim(:mark) || '!'"
 _KEEP_S = f"select coalesce(max(coalesce(position, {KEEP_S_DEFAULT})), 0) {_MARKS}"
 _SET_LIFE = f"update chord set {_LIFE} where key=:key"  # noqa: S608
-# The oldest marks in the log of holds, up to an offset.
+# The oldest marks in the log of resumable chords, up to an offset.
 _DISPLACED = "select task_id, position from chord_part where chord=? and task_id<=? order by task_id limit ?"
-# Like `_END`, but only if the chord still has the hold with `:offset`. A chord whose hold has ended meanwhile is kept.
+# Like `_END`, but only if the chord is still resumable with `:offset`. One that has reopened meanwhile is kept.
 _DROP = f"update chord set id=null, expires_at=0, expires_monotonic=0 where key=:key and {ALIVE} and exists(select 1 {_MARKS} and position=:offset)"  # noqa: S608
 _UNCOUNT = "update chord_part set entry=null where chord=:key and task_id=:task"
 _IS_MARKED = "select 1 from chord_part where chord=:key and task_id=:mark"
@@ -191,8 +191,8 @@ def _read_progress(conn: ClockedConnection, group_id: str) -> Progress | None:
     row = _find(conn, group_id, clocks(conn))
     if row is None or not row.is_alive or row.size is None or row.completed_by is not None:
         return None
-    is_held = _first_mark(conn, row, _HELD) is not None  # a hold adds one to the size
-    return Progress(row.counted, row.size - is_held)
+    is_resumable = _first_mark(conn, row, _RESUMABLE) is not None  # that adds one to the size
+    return Progress(row.counted, row.size - is_resumable)
 
 
 def _register_chords(conn: ClockedConnection, headers: Sequence[ChordHeader]) -> None:
@@ -214,7 +214,7 @@ def _add_header_task(conn: ClockedConnection, group_id: str, task_id: str, expir
 def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedHeader | None:
     """Count a header result. If this task completed the chord, return the key to pass to `_read_results`.
 
-    The results of a held chord are returned instead of its key, because a retry may change them after this transaction.
+    The results of a resumable chord are returned instead of its key, because a retry may change them after this transaction.
     None means that the task has not completed the chord.
     """
     now = clocks(conn)
@@ -230,9 +230,9 @@ def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedH
     is_new = _count(conn, row, part, now)
     remove_expired(conn, now)
 
-    # The task that completed a held chord has to fail the chord's body, and may run again before it has done so. Such a
-    # repeated run is recognized by the task's id in the mark of the hold, and gets all results again.
-    has_become_resumable = not is_new and _first_mark(conn, row, _HELD) == _HELD + part.task_id
+    # The task that completed a resumable chord has to fail the chord's body, and may run again before it has done so. Such a
+    # repeated run is recognized by the task's id in the `_RESUMABLE` mark, and gets all results again.
+    has_become_resumable = not is_new and _first_mark(conn, row, _RESUMABLE) == _RESUMABLE + part.task_id
     keep_s = _keep_s(conn, row) if is_full(row.size, row.counted) else 0.0
     outcome = chord_outcome(row.size, row.counted, keep_s=keep_s, has_become_resumable=has_become_resumable)
     if outcome is ChordOutcome.WAIT:
@@ -240,7 +240,7 @@ def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedH
     if outcome is ChordOutcome.REPEAT_RESUMABLE:
         return replace(_read_results(conn, row.key), keep_s=_keep_s(conn, row))
     if outcome is ChordOutcome.RESUMABLE:
-        return _hold(conn, row, part, keep_s, now)
+        return _make_resumable(conn, row, part, keep_s, now)
 
     # The chord is complete. Its row is renamed and keeps the results, and a new row records who completed it.
     conn.execute(_END, {"id": results_id})  # an earlier chord with this id may not have been removed yet
@@ -263,7 +263,7 @@ def _count(conn: ClockedConnection, row: _Row, part: HeaderResult, now: Clocks) 
 
     if part.is_failure:
         conn.execute(_MARK, {"key": row.key, "mark": _FAILED + part.task_id, "position": keep_s_of(part)})
-        if _first_mark(conn, row, _HELD) is not None:
+        if _first_mark(conn, row, _RESUMABLE) is not None:
             conn.execute(_RENEW, {**now, "key": row.key, "ttl": keep_s_of(part)})
     return is_new
 
@@ -273,26 +273,26 @@ def _keep_s(conn: ClockedConnection, row: _Row) -> float:
     return float(conn.execute(_KEEP_S, {"key": row.key, "mark": _FAILED}).fetchone()[0])
 
 
-def _hold(conn: ClockedConnection, row: _Row, part: HeaderResult, keep_s: float, now: Clocks) -> CompletedHeader:
-    """Hold a chord that has failed, and return its results. The oldest held chords are dropped if there is no room."""
+def _make_resumable(conn: ClockedConnection, row: _Row, part: HeaderResult, keep_s: float, now: Clocks) -> CompletedHeader:
+    """Make a failed chord resumable, and return its results. The oldest such chords are dropped if there is no room."""
     completed = _read_results(conn, row.key)
     ttl_s = resumable_ttl_s(keep_s)
 
     log = _get_or_create(conn, RESUMABLE_LOG_ID, ttl_s, now).key
     (last_offset,) = conn.execute("select max(task_id) from chord_part where chord=?", (log,)).fetchone()
-    # The holds whose offsets are at most `displaced` no longer fit into the limit.
+    # The chords whose offsets are at most `displaced` no longer fit into the limit.
     offset, displaced = next_offsets(part, completed.entries, int(last_offset or 0))
     # An offset is padded, as in "00000000000000004096", so that the marks sort in its order.
     conn.execute(_MARK, {"key": log, "mark": f"{offset:020}", "position": row.key})
 
-    conn.execute(_MARK, {"key": row.key, "mark": _HELD + part.task_id, "position": offset})
+    conn.execute(_MARK, {"key": row.key, "mark": _RESUMABLE + part.task_id, "position": offset})
     conn.execute(_ADD_TO_SIZE, {"key": row.key, "added": 1})
     conn.execute(_SET_LIFE, {**now, "key": row.key, "ttl": ttl_s})
 
     dropped = 0
     for old_offset, key in conn.execute(_DISPLACED, (log, f"{displaced:020}", DROPS_MAX)).fetchall():
         conn.execute(_UNMARK, {"key": log, "mark": old_offset})
-        dropped += conn.execute(_DROP, {**now, "key": key, "mark": _HELD, "offset": int(old_offset)}).rowcount
+        dropped += conn.execute(_DROP, {**now, "key": key, "mark": _RESUMABLE, "offset": int(old_offset)}).rowcount
     return replace(completed, keep_s=keep_s, dropped=dropped)
 
 
@@ -303,7 +303,7 @@ def _add_results(conn: ClockedConnection, parts: Sequence[HeaderResult]) -> list
     replaces an earlier failure of its task.
 
     Two kinds of result are left to `_add_result`: an uncounted one that would complete the chord, and a repeated one of
-    the task that has completed the chord or begun its hold.
+    the task that has completed the chord or made it resumable.
     """
     now = clocks(conn)
     row = _get_or_create(conn, parts[0].group_id, parts[0].expires_s, now)
@@ -312,15 +312,15 @@ def _add_results(conn: ClockedConnection, parts: Sequence[HeaderResult]) -> list
 
     added = 0
     refused: list[str] = []
-    hold_mark = None
+    resumable_mark = None
     if _first_mark(conn, row, _FAILED) is not None:
         for part in parts:
             _withdraw(conn, row, part.task_id)
-        hold_mark = _first_mark(conn, row, _HELD)
+        resumable_mark = _first_mark(conn, row, _RESUMABLE)
 
     for part in parts:
         params = {"key": row.key, "task": part.task_id, "position": part.index, "entry": part.entry}
-        if hold_mark == _HELD + part.task_id:
+        if resumable_mark == _RESUMABLE + part.task_id:
             refused.append(part.task_id)
         elif not is_full(row.size, row.counted + added + 1):
             added += conn.execute(_ADD_RESULT, params).rowcount
@@ -343,7 +343,7 @@ def _withdraw_failures(
         return None
 
     key = {"key": row.key}
-    hold_mark = _first_mark(conn, row, _HELD)
+    resumable_mark = _first_mark(conn, row, _RESUMABLE)
     counted = frozenset(
         task_id for task_id in task_ids if conn.execute(_IS_COUNTED, {**key, "task": task_id}).fetchall()
     )
@@ -351,22 +351,22 @@ def _withdraw_failures(
         task_id for task_id in counted if conn.execute(_IS_MARKED, {**key, "mark": _FAILED + task_id}).fetchall()
     )
     (total,) = conn.execute(f"select count(*) {_MARKS}", {**key, "mark": _FAILED}).fetchone()
-    failures = ChordFailures(total, hold_mark is not None, failed, counted - failed)
+    failures = ChordFailures(total, resumable_mark is not None, failed, counted - failed)
     if dry_run:
         return failures
 
     if reopens(failures):
         conn.execute(_RENEW, {**now, **key, "ttl": REOPENED_CHORD_TTL_S})
-    # If the task that began the hold is retried, its next run must not count as a repetition, so the mark loses its id.
-    if hold_mark is not None and hold_mark.removeprefix(_HELD) in failed:
-        conn.execute("update chord_part set task_id=? where chord=? and task_id=?", (_HELD, row.key, hold_mark))
+    # If the task that made the chord resumable is retried, its next run must not count as a repetition, so the mark loses its id.
+    if resumable_mark is not None and resumable_mark.removeprefix(_RESUMABLE) in failed:
+        conn.execute("update chord_part set task_id=? where chord=? and task_id=?", (_RESUMABLE, row.key, resumable_mark))
     for task_id in failed:
         _withdraw(conn, row, task_id)
     return failures
 
 
 def _withdraw(conn: ClockedConnection, row: _Row, task_id: str) -> bool:
-    """Remove a task's result if it is a failure, and return whether it is. Removing the last failure ends the hold."""
+    """Remove a task's result if it is a failure, and return whether it is. Removing the last failure reopens the chord."""
     key = {"key": row.key}
     if not conn.execute(_UNMARK, {**key, "mark": _FAILED + task_id}).rowcount:
         return False
@@ -377,9 +377,9 @@ def _withdraw(conn: ClockedConnection, row: _Row, task_id: str) -> bool:
     if _first_mark(conn, row, _FAILED) is not None:
         return True
 
-    hold_mark = _first_mark(conn, row, _HELD)
-    if hold_mark is not None:
-        conn.execute(_UNMARK, {**key, "mark": hold_mark})
+    resumable_mark = _first_mark(conn, row, _RESUMABLE)
+    if resumable_mark is not None:
+        conn.execute(_UNMARK, {**key, "mark": resumable_mark})
         conn.execute(_ADD_TO_SIZE, {**key, "added": -1})
         assert row.size is not None
         row.size -= 1
@@ -387,7 +387,7 @@ def _withdraw(conn: ClockedConnection, row: _Row, task_id: str) -> bool:
 
 
 def _first_mark(conn: ClockedConnection, row: _Row, prefix: str) -> str | None:
-    """Return the ``task_id`` of the chord's first mark with `prefix`, such as `_HELD` + a task id, or None."""
+    """Return the ``task_id`` of the chord's first mark with `prefix`, such as `_RESUMABLE` + a task id, or None."""
     columns = conn.execute(f"select task_id {_MARKS} limit 1", {"key": row.key, "mark": prefix}).fetchone()
     return None if columns is None else str(columns[0])
 
@@ -405,8 +405,8 @@ def read_stored(conn: ClockedConnection, key: int, row_id: str, size: int, left_
     group_id = row_id.removesuffix(_RESULTS)
     (saved,) = conn.execute("select max(saved) from chord_header where chord=?", (key,)).fetchone()
     (completed_by,) = conn.execute("select max(completed_by) from chord where id=?", (group_id,)).fetchone()
-    if (hold_mark := _first_mark(conn, _Row(key), _HELD)) is not None:
-        completed_by = hold_mark.removeprefix(_HELD)
+    if (resumable_mark := _first_mark(conn, _Row(key), _RESUMABLE)) is not None:
+        completed_by = resumable_mark.removeprefix(_RESUMABLE)
 
     keep_s_by_mark = dict(conn.execute(f"select task_id, position {_MARKS}", {"key": key, "mark": _FAILED}).fetchall())
     parts = conn.execute("select task_id, position, announced, entry from chord_part where chord=?", (key,)).fetchall()

@@ -16,7 +16,7 @@ Two things change that order:
   An *ordered* lane delivers one message at a time. Its first message counts as one without a lane, and of those the
   oldest goes first.
 - A message is *starved* if higher priorities have kept it waiting for long. From time to time one such message is
-  claimed ahead of the others (see `StarvationGuard`).
+  claimed ahead of the others (see `StarvationCheck`).
 """
 
 from __future__ import annotations
@@ -192,7 +192,7 @@ def _claim_from_queue(
         _promote(conn, status.id, max(limit, _PROMOTE_MAX))
         has_lanes = has_lanes or lanes.has_ready(conn, status.name)
 
-    starved = owner.starvation_guard.find_starved(conn, status.id, owner.turns)
+    starved = owner.starvation_check.find_starved(conn, status.id, owner.turns)
     first: Sequence[TakenRow] = ()
     if starved is not None:
         first = _read_lane(conn, status.id, starved.rank, after_key=starved.key - 1, limit=1)
@@ -208,7 +208,7 @@ def _claim_from_queue(
         rows = _claim_front(conn, owner.node, status.id, limit)
 
     if rows:
-        owner.starvation_guard.record_claim(status.id, len(rows), owner.turns.turn_of(rows[-1].rank))
+        owner.starvation_check.record_claim(status.id, len(rows), owner.turns.turn_of(rows[-1].rank))
     return [*first, *rows] if first else rows
 
 

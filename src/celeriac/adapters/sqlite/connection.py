@@ -1,6 +1,6 @@
 """A connection to a SQLite store, with path validation, locking, fork handling and error translation.
 
-Each write transaction first takes the writer lock, which is a file lock. SQLite's busy handler sleeps in growing steps,
+Each write transaction first takes the writer lock, which is a file lock. SQLite's busy handler sleeps in growing intervals,
 so on a busy database an unlucky writer waits for a second and the WAL is never reset. Writers that wait for a file lock
 are served within milliseconds. A program that ignores this lock, such as the sqlite3 shell, is still serialized by
 SQLite itself.
@@ -34,7 +34,7 @@ from celeriac.adapters.base.errors import (
 from celeriac.adapters.base.locks import ConnectionLock
 from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing
 from celeriac.adapters.sqlite.driver import ClockedConnection, MachineClock
-from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep, check_version, migrate
+from celeriac.adapters.sqlite.schema import MIGRATIONS, SqliteMigration, check_version, migrate
 
 # The sleep grows from a fraction of a typical transaction to an interval that costs almost no CPU.
 _FIRST_SLEEP_S = 0.00005
@@ -135,7 +135,7 @@ class SqliteConnection:
     """Whether other processes can open the database, so that a write needs the writer lock."""
 
     def __init__(
-        self, path: str, timeout_s: float, durable: bool, migrations: Sequence[MigrationStep] = MIGRATIONS
+        self, path: str, timeout_s: float, durable: bool, migrations: Sequence[SqliteMigration] = MIGRATIONS
     ) -> None:
         self.path = path
         self.timeout_s = timeout_s

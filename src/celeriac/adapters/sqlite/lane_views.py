@@ -165,16 +165,16 @@ def _queue_id(conn: ClockedConnection, queue: str) -> int:
 
 def _describe(conn: ClockedConnection, queue: int, fraction: float) -> Lane | None:
     """Return the size and the first message of the lane with this fraction, or None if it is empty."""
-    places = [{"queue": queue, "rank": rank + fraction, "most": COUNT_MAX} for rank in WHOLE_RANKS]
+    ranks = [{"queue": queue, "rank": rank + fraction, "most": COUNT_MAX} for rank in WHOLE_RANKS]
     counts = [
-        conn.execute(f"select count(*) from (select 1 from {source} and rank=:rank limit :most)", place).fetchone()[0]  # noqa: S608
+        conn.execute(f"select count(*) from (select 1 from {source} and rank=:rank limit :most)", values).fetchone()[0]  # noqa: S608
         for source in _WAITING
-        for place in places
+        for values in ranks
     ]
 
     for source, state in _FIRST:
-        for place in places:
-            row = conn.execute(f"select key, attempt, crashes, {source} limit 1", place).fetchone()
+        for values in ranks:
+            row = conn.execute(f"select key, attempt, crashes, {source} limit 1", values).fetchone()
             if row is None:
                 continue
 

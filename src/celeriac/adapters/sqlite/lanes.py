@@ -213,7 +213,7 @@ class LaneTurns:
             self.end_turn(queue, head.rank)
 
     def give_back(self, queue: int, rank: float) -> None:
-        """Undo the turn of a message that was released without being started, so that its side and its lane go next.
+        """Undo the turn of a message that was requeued without being started, so that its side and its lane go next.
 
         If several messages are given back before the next claim, the first of them decides.
         """

@@ -44,7 +44,7 @@ STARVED_AFTER_S = 60.0
 """Minimum wait before a message counts as starved, so that a short burst of urgent tasks still runs first."""
 
 
-class StarvationGuard:
+class StarvationCheck:
     """One lease owner's claim counts since its last starvation check.
 
     Each lease owner counts its claims per queue. After 100 messages it checks whether messages of a lower priority than
@@ -120,7 +120,7 @@ class SqliteLeaseOwner:
         self.lease_s = lease_s
         self.oid = oid
         """Names the owner in its row: the id of this process's store, or of a session of ``celeriac serve``."""
-        self.starvation_guard = StarvationGuard()
+        self.starvation_check = StarvationCheck()
         self.turns = turns
 
         self.node = 0
@@ -269,7 +269,7 @@ def find_lost_owners(conn: ClockedConnection, fd: int, path: str) -> list[LostOw
     lost: list[LostOwner] = []
     for node, boot, lease_until, region, units in conn.execute(
         "select id, boot_id, lease_until, region, units from node union all "
-        # Claims without an owner row should not exist, but nothing else would ever release them.
+        # Claims without an owner row should not exist, but nothing else would ever requeue them.
         "select distinct node, '', 0, null, 0 from claimed where node not in (select id from node)"
     ).fetchall():
         dead = boot != BOOT_ID or (

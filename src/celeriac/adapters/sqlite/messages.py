@@ -57,7 +57,7 @@ class PackedMessage(NamedTuple):
 
 
 class StaleReceipt(Exception):
-    """At least one receipt of a batch is no longer held, so the batch must be settled one by one."""
+    """At least one receipt of a batch is no longer valid, so the batch must be settled one by one."""
 
 
 class DamagedRow(NamedTuple):
@@ -160,7 +160,7 @@ def _insert_one(conn: ClockedConnection, queues: QueueIds, packed: PackedMessage
 def bury_damaged(conn: ClockedConnection, node: int, damaged: Iterable[DamagedRow]) -> None:
     """Turn undecodable rows into dead letters that have the original bytes as their body."""
     for receipt, reason, data in damaged:
-        state = _held(conn, node, receipt)
+        state = _claimed_state(conn, node, receipt)
         if state is not None:
             shown = damaged_message(receipt.key, data, queue_name(conn, state.queue))
             conn.execute("update message set data=? where key=?", (_encode(shown), receipt.key))
@@ -198,8 +198,8 @@ def any_cancellation(conn: ClockedConnection) -> bool:
 
 
 def settle_one(conn: ClockedConnection, node: int, receipt: Receipt, verdict: Verdict) -> StateRow | None:
-    """Apply a verdict and return the state that the message had, or None if the receipt is no longer held."""
-    state = _held(conn, node, receipt)
+    """Apply a verdict and return the state that the message had, or None if the receipt is no longer valid."""
+    state = _claimed_state(conn, node, receipt)
     if state is None:
         return None
     _apply_verdict(conn, receipt.key, state, verdict)
@@ -213,7 +213,7 @@ def retry_in_lane(conn: ClockedConnection, node: int, receipt: Receipt, follow_u
     receipt of the replaced message could match a later claim of the retry.
     """
     key = receipt.key
-    state = _held(conn, node, receipt)
+    state = _claimed_state(conn, node, receipt)
     if state is None or not is_retry_in_lane(decode_message(_data_of(conn, key)), follow_up):
         return False
     conn.execute("delete from claimed where key=?", (key,))
@@ -236,7 +236,7 @@ def _data_of(conn: ClockedConnection, key: int | str) -> bytes:
     return data
 
 
-def _held(conn: ClockedConnection, node: int, receipt: Receipt) -> StateRow | None:
+def _claimed_state(conn: ClockedConnection, node: int, receipt: Receipt) -> StateRow | None:
     """Return the state row of a claim, or None if `node` no longer holds the message under this receipt."""
     row = conn.execute(
         "select queue, rank, attempt, crashes from claimed where key=? and attempt=? and node=?", (*receipt, node)
@@ -259,7 +259,7 @@ def _apply_verdict(conn: ClockedConnection, key: int | str, state: StateRow, ver
 
     if verdict.interruption:
         count_start(conn, key, verdict.interruption)
-    release(conn, key, state, verdict.after_s)
+    requeue(conn, key, state, verdict.after_s)
 
 
 def bury_acknowledged(conn: ClockedConnection, queues: QueueIds, message: Message, verdict: Bury) -> None:
@@ -344,7 +344,7 @@ def count_start(conn: ClockedConnection, key: int | str, cause: Cause) -> None:
     conn.execute("update message set history=? where key=?", (after(history, cause), key))
 
 
-def release(conn: ClockedConnection, key: int | str, row: StateRow, after_s: float) -> None:
+def requeue(conn: ClockedConnection, key: int | str, row: StateRow, after_s: float) -> None:
     """Requeue a message whose state row was deleted. Its key preserves its original position."""
     due_at = conn.clock.wall() + after_s if after_s > 0 else None
     enqueue(conn, key, row, due_at)

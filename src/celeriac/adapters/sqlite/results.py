@@ -19,12 +19,12 @@ from celeriac._core.model.states import READY_STATES
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.driver import ClockedConnection
 
-_STEP = 500
+_PAGE_ROWS = 500
 """Rows per transaction, few enough not to keep workers from the writer lock."""
 _SCAN_FOR_S = 0.01
 """How long each sweep scans. Sweeps run once a second, so the cost is negligible."""
-_WORTHWHILE = _STEP // 10
-"""If a step finds this many expired rows, more may be expiring just as fast, so the scan continues."""
+_WORTHWHILE = _PAGE_ROWS // 10
+"""If a page has this many expired rows, more may be expiring just as fast, so the scan continues."""
 _PAUSE_FACTOR = 50
 """Ratio of the pause after a scan to the time the scan took, regardless of what expires meanwhile."""
 _PAUSE_MAX_S = 3600.0
@@ -61,7 +61,7 @@ def expire_results(connection: SqliteConnection, until: float) -> None:
         return
     ends_at = time.monotonic() + _SCAN_FOR_S
     while True:
-        scan, removed = connection.write(_step, connection.clock.wall())
+        scan, removed = connection.write(_scan_page, connection.clock.wall())
         now = time.monotonic()
         is_complete = scan.after is None
         is_worth_continuing = now < ends_at or removed >= _WORTHWHILE
@@ -87,7 +87,7 @@ def _is_due(conn: ClockedConnection, now: float) -> bool:
     return scan.after is not None or (earliest_at <= now and not is_paused)
 
 
-def _step(conn: ClockedConnection, now: float) -> tuple[ExpiryScan, int]:
+def _scan_page(conn: ClockedConnection, now: float) -> tuple[ExpiryScan, int]:
     """Scan one batch and return the new state and the number of results removed."""
     began_at = time.monotonic()
     scan, _ = _load(conn)
@@ -97,7 +97,7 @@ def _step(conn: ClockedConnection, now: float) -> tuple[ExpiryScan, int]:
         conn.execute(_SET_META, (EARLIEST_EXPIRY, _NEVER))
 
     rows = conn.execute(
-        "select id, expires_at from result where id>? order by id limit ?", (scan.after, _STEP)
+        "select id, expires_at from result where id>? order by id limit ?", (scan.after, _PAGE_ROWS)
     ).fetchall()
     expired = [(task_id,) for task_id, at in rows if at is not None and at <= now]
     conn.executemany("delete from result where id=?", expired)
@@ -109,7 +109,7 @@ def _step(conn: ClockedConnection, now: float) -> tuple[ExpiryScan, int]:
     seen = scan.seen + len(rows)
     removed = scan.removed + len(expired)
     worked_s = scan.worked_s + time.monotonic() - began_at
-    if len(rows) == _STEP:
+    if len(rows) == _PAGE_ROWS:
         last_id, _ = rows[-1]
         scan = ExpiryScan(after=last_id, worked_s=worked_s, seen=seen, removed=removed)
     else:

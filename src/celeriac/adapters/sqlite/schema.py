@@ -143,8 +143,8 @@ class StateRow(NamedTuple):
     crashes: int
 
 
-class MigrationStep(NamedTuple):
-    """The step from one version of the schema to the next."""
+class SqliteMigration(NamedTuple):
+    """The change from one version of the schema to the next."""
 
     apply: Callable[[sqlite3.Connection], None]
     is_compatible: bool
@@ -173,7 +173,7 @@ def _create(conn: sqlite3.Connection) -> None:
     conn.execute(f"pragma application_id={APPLICATION_ID}")
 
 
-MIGRATIONS: tuple[MigrationStep, ...] = (MigrationStep(_create, is_compatible=False),)
+MIGRATIONS: tuple[SqliteMigration, ...] = (SqliteMigration(_create, is_compatible=False),)
 """Entry n migrates version n to n + 1. To change the schema, add an entry."""
 
 
@@ -206,7 +206,7 @@ def version_of(conn: sqlite3.Connection) -> int:
     return 0
 
 
-def check_version(conn: sqlite3.Connection, migrations: Sequence[MigrationStep] = MIGRATIONS) -> bool:
+def check_version(conn: sqlite3.Connection, migrations: Sequence[SqliteMigration] = MIGRATIONS) -> bool:
     """Return whether the file needs no migration. Raises StoreTooNew if this release cannot use it."""
     version = version_of(conn)
     if version > len(migrations):
@@ -215,11 +215,11 @@ def check_version(conn: sqlite3.Connection, migrations: Sequence[MigrationStep] 
     return version >= len(migrations)
 
 
-def migrate(conn: sqlite3.Connection, migrations: Sequence[MigrationStep] = MIGRATIONS) -> None:
+def migrate(conn: sqlite3.Connection, migrations: Sequence[SqliteMigration] = MIGRATIONS) -> None:
     """Upgrade the schema inside the caller's transaction. Raises StoreTooNew if this release cannot use it."""
     if check_version(conn, migrations):
         return
-    for step in migrations[version_of(conn) :]:
-        step.apply(conn)
-    numbers = (len(migrations), oldest_version([step.is_compatible for step in migrations]))
+    for migration in migrations[version_of(conn) :]:
+        migration.apply(conn)
+    numbers = (len(migrations), oldest_version([migration.is_compatible for migration in migrations]))
     conn.execute("insert or replace into meta(name, value) values('schema', ?), ('schema_oldest', ?)", numbers)

@@ -41,8 +41,8 @@ class ServedBroker(SqliteBroker):
 
     def renew(self, lease_s: float) -> Sequence[Receipt]:
         """Renew the lease and return all claims of the session."""
-        held = self._handle.checked_store().renewal.write(self._owner.renew_claims, lease_s)
-        return [Receipt(key, attempt) for key, attempt in held]
+        claimed = self._handle.checked_store().renewal.write(self._owner.renew_claims, lease_s)
+        return [Receipt(key, attempt) for key, attempt in claimed]
 
     def report_running(self, keys: Sequence[int]) -> None:
         """Record which messages count a crash if the lease ends."""

@@ -1,7 +1,7 @@
 """The transaction with which the SQLite broker commits the outcomes of tasks.
 
 A worker's node passes a batch of settlements to `SqliteBroker.settle`. One transaction applies the verdict of each
-(acknowledge, release or bury), writes the results, inserts the follow-up messages, such as retries, and claims the next
+(acknowledge, requeue or bury), writes the results, inserts the follow-up messages, such as retries, and claims the next
 messages. A crash therefore cannot leave a task acknowledged without its result or its follow-ups.
 
 There are two versions of that transaction. Usually all verdicts are acknowledgements, and `settle_all_acks` handles
@@ -11,7 +11,7 @@ those whose claims are lost.
 
 An *ordered lane* is a part of a queue that delivers one message at a time. Settling its first message may *free* the
 lane, so that its next message becomes ready and consumers have to be woken. A retry of that first message instead takes
-over its place in the lane.
+over its position in the lane.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ class SettleTransaction:
         """Queues whose consumers must be notified."""
 
     def settle_all_acks(self, conn: ClockedConnection) -> None:
-        """Settle a batch of acknowledgements (the fast path). Raises StaleReceipt if one is no longer held."""
+        """Settle a batch of acknowledgements (the fast path). Raises StaleReceipt if one is no longer valid."""
         request = self._request
         freed = self._queues_with_ordered(conn) if self._owner.turns.is_used else None
         statuses: dict[str, QueueStatus] = {}
@@ -127,7 +127,7 @@ class SettleTransaction:
     def settle_each(self, conn: ClockedConnection) -> None:
         """Settle messages one at a time, allowing any verdict and stale receipts."""
         self.stale = []
-        released: set[str] = set()
+        requeued: set[str] = set()
         freed = self._queues_with_ordered(conn) if self._owner.turns.is_used else None
         # `effective` has the indexes of the settlements that are not stale. `retries` maps such an index to that of the
         # follow-up which has replaced the message in its ordered lane, and so must not be inserted too.
@@ -143,10 +143,10 @@ class SettleTransaction:
                 effective.append(index)
                 continue
 
-            place = self._retry_in_lane(conn, settlement.receipt, settlement)
-            if place is not None:
-                retries[index] = place
-                released.add(settlement.follow_ups[place].queue)
+            position = self._retry_in_lane(conn, settlement.receipt, settlement)
+            if position is not None:
+                retries[index] = position
+                requeued.add(settlement.follow_ups[position].queue)
                 effective.append(index)
                 continue
 
@@ -156,13 +156,13 @@ class SettleTransaction:
                 continue
             effective.append(index)
             if isinstance(settlement.verdict, Requeue):
-                released.add(queue_name(conn, state.queue))
+                requeued.add(queue_name(conn, state.queue))
                 if settlement.verdict.keeps_turn:
                     # The lanes of a queue are served in turn. The task was not started, so its lane goes next again.
                     self._owner.turns.give_back(state.queue, state.rank)
 
         self._store_effects(conn, effective, retries)
-        self.touched |= released
+        self.touched |= requeued
 
         if self._request is not None:
             self.claimed_rows = claim(conn, self._owner, self._request, self._order)
@@ -173,9 +173,9 @@ class SettleTransaction:
         """Let a follow-up replace an acknowledged message in its ordered lane, and return its index if one did."""
         if type(settlement.verdict) is not Ack:
             return None
-        for place, follow_up in enumerate(settlement.follow_ups):
+        for position, follow_up in enumerate(settlement.follow_ups):
             if follow_up.ordered and retry_in_lane(conn, self._owner.node, receipt, follow_up):
-                return place
+                return position
         return None
 
     def _store_effects(self, conn: ClockedConnection, effective: Iterable[int], retries: Mapping[int, int]) -> None:
@@ -185,7 +185,7 @@ class SettleTransaction:
         for index in effective:
             self.records += self._settlements[index].records
             follow_ups = enumerate(self._packed_by_index.get(index, ()))
-            packed_messages += [packed for place, packed in follow_ups if place != retries.get(index)]
+            packed_messages += [packed for position, packed in follow_ups if position != retries.get(index)]
         if self.records:
             self.all_stored = write_records(conn, self.records)
         if packed_messages:

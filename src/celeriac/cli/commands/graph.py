@@ -20,7 +20,7 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.remote import DEFAULT_TIMEOUT_S, RemoteOptions, broadcast_command, error_of
 from celeriac.utils.graph import Arrow, Drawing
-from celeriac.worker.bootsteps.blueprint import built_in_name, label_of, requirements_of, resolve_steps
+from celeriac.worker.bootsteps.blueprint import built_in_name, label_of, requirements_of, resolve_bootsteps
 
 _EPILOG = """
 \b
@@ -71,7 +71,7 @@ def bootsteps(invocation: Invocation, /, blueprints: Sequence[str]) -> None:
         app._celeriac.load_tasks()
         shown = [name for name in _BLUEPRINTS if name in (blueprints or _BLUEPRINTS)]
         for name in shown:
-            steps = resolve_steps(app.steps[name], f'app.steps["{name}"]')
+            steps = resolve_bootsteps(app.steps[name], f'app.steps["{name}"]')
             drawn.add(name, name.capitalize(), *steps)
             for step, needed in steps.items():
                 parts = [part for entry in requirements_of(step) if (part := built_in_name(entry))]

@@ -25,7 +25,7 @@ from celeriac.worker.bootsteps.blueprint import Blueprint, built_in_name, requir
 from celeriac.worker.bootsteps.hub import Hub
 from celeriac.worker.bootsteps.notifier import TaskNotifier
 from celeriac.worker.config import WorkerApp, WorkerConfig
-from celeriac.worker.control.snapshot import HeldTask, NodeSnapshot
+from celeriac.worker.control.snapshot import ClaimedTask, NodeSnapshot
 from celeriac.worker.request import Request
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class NodeAccess(Protocol):
 class WorkController(MissingAttributeHints):
     """The worker, as worker bootsteps get it. It is created in the main process, and the node has a copy.
 
-    Steps may set attributes of their own on it.
+    Bootsteps may set attributes of their own on it.
 
     Args:
         app: The worker's app.
@@ -80,7 +80,7 @@ class WorkController(MissingAttributeHints):
     app: Celeriac
     config: WorkerConfig
     notifier: TaskNotifier
-    """Set by `create_steps`."""
+    """Set by `create_bootsteps`."""
     _relay_signal: Callable[..., None] | None = None
     """In a forked test worker, repeats a call of `notifier` in the test's process."""
 
@@ -99,7 +99,7 @@ class WorkController(MissingAttributeHints):
         self.hub = Hub()
         self.timer = self.hub.timer
         self.steps: list[Any] = []
-        """The steps that are started and stopped, in starting order."""
+        """The bootsteps that are started and stopped, in starting order."""
         self.blueprint = Blueprint()
         self.consumer = WorkerConsumer(self)
 
@@ -110,11 +110,11 @@ class WorkController(MissingAttributeHints):
         self.main_pid = 0
         """The process to which signals for the whole worker are sent, or 0 for an embedded worker."""
 
-    def create_steps(self, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> None:
-        """Create the app's steps, once its tasks are imported and `config` is final.
+    def create_bootsteps(self, config: WorkerConfig, tasks: Mapping[str, Runnable]) -> None:
+        """Create the app's bootsteps, once its tasks are imported and `config` is final.
 
         Raises:
-            ImproperlyConfigured: A step or the `Request` of a task is invalid, or a step raised.
+            ImproperlyConfigured: A bootstep or the `Request` of a task is invalid, or a bootstep raised.
         """
         self.config = config
         self.consumer.heart.interval = config.events.heartbeat_s
@@ -123,11 +123,11 @@ class WorkController(MissingAttributeHints):
             parent.blueprint.apply(parent, **self.options)
         self._follow_changes()
 
-        # The notifier is created after the steps, because a step may replace the hooks of the class `Request`.
+        # The notifier is created after the bootsteps, because a bootstep may replace the hooks of the class `Request`.
         self.notifier = TaskNotifier(self.config, tasks, self.consumer)
-        # A step that requires Celery's step `Gossip` makes the node listen to the events of other workers.
+        # A bootstep that requires Celery's bootstep `Gossip` makes the node listen to the events of other workers.
         if any(
-            built_in_name(entry) == "Gossip" for step in self.consumer.steps for entry in requirements_of(type(step))
+            built_in_name(entry) == "Gossip" for bootstep in self.consumer.steps for entry in requirements_of(type(bootstep))
         ):
             self.config = replace(self.config, events=replace(config.events, gossip=True))
 
@@ -154,7 +154,7 @@ class WorkController(MissingAttributeHints):
     def pool(self) -> PoolSize:
         """The size of the default pool, with ``num_processes``, ``grow()`` and ``shrink()``.
 
-        As in Celery, it is None until the worker has started, for example in a step's ``__init__``.
+        As in Celery, it is None until the worker has started, for example in a bootstep's ``__init__``.
         """
         return cast("PoolSize", None) if self.node is None else self.node.scaling.pool
 
@@ -175,7 +175,7 @@ class WorkController(MissingAttributeHints):
         return self._requests((*snapshot.running, *snapshot.waiting))
 
     def stats(self) -> dict[str, Any]:
-        """Return what ``inspect stats`` shows, without the entries of steps."""
+        """Return what ``inspect stats`` shows, without the entries of bootsteps."""
         stats: dict[str, Any] = self.running_node().command("stats")
         return stats
 
@@ -196,13 +196,13 @@ class WorkController(MissingAttributeHints):
         self.running_node().end_worker()
 
     def running_node(self) -> NodeAccess:
-        """Return the node. Raises RuntimeError in the main process, for example in a step's ``__init__``."""
+        """Return the node. Raises RuntimeError in the main process, for example in a bootstep's ``__init__``."""
         if self.node is None:
-            raise RuntimeError("the worker has not started yet; do this in the start() method of a step")
+            raise RuntimeError("the worker has not started yet; do this in the start() method of a bootstep")
         return self.node
 
-    def _requests(self, held: Sequence[HeldTask]) -> list[Request]:
-        return [self.notifier.describe(one) for one in held if one.head.task in self.notifier.tasks]
+    def _requests(self, claimed: Sequence[ClaimedTask]) -> list[Request]:
+        return [self.notifier.describe(one) for one in claimed if one.head.task in self.notifier.tasks]
 
     def __repr__(self) -> str:
         return f"<Worker: {self.hostname} ({self.blueprint.human_state()})>"
@@ -212,9 +212,9 @@ class WorkController(MissingAttributeHints):
 
 
 class WorkerConsumer(MissingAttributeHints):
-    """The worker's consumer, as consumer bootsteps get it. Steps may set attributes of their own on it.
+    """The worker's consumer, as consumer bootsteps get it. Bootsteps may set attributes of their own on it.
 
-    The node reconnects to the broker by itself, so consumer steps are not restarted after an outage.
+    The node reconnects to the broker by itself, so consumer bootsteps are not restarted after an outage.
     """
 
     _alternatives: ClassVar[Mapping[str, str]] = {
@@ -355,7 +355,7 @@ class Heart:
 class GossipHooks:
     """The type of ``consumer.gossip``. Add functions to ``on.node_join``, ``on.node_leave`` and ``on.node_lost``.
 
-    Each is called with the other worker's state. A step that uses these must require the step ``Gossip``.
+    Each is called with the other worker's state. A bootstep that uses these must require the bootstep ``Gossip``.
     """
 
     def __init__(self) -> None:

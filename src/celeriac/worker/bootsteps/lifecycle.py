@@ -3,8 +3,8 @@
 The *user components* are an application's bootsteps (here just *steps*), custom remote commands and signal receivers.
 They all run on the node's thread for user code, whose event loop is the *hub*.
 
-Worker steps start first, then consumer steps; the node takes tasks after `worker_ready`. When a shutdown begins, the consumer
-steps stop. The worker steps stop after the last task, and `worker_shutdown` is sent last.
+Worker bootsteps start first, then consumer bootsteps; the node takes tasks after `worker_ready`. When a shutdown begins, the consumer
+bootsteps stop. The worker bootsteps stop after the last task, and `worker_shutdown` is sent last.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ _SLOW_S = 10.0
 _STOP_S = 3.0
 """Seconds that user code gets beyond the grace period. The main process kills the node after five."""
 _INFO_S = 0.5
-"""Seconds that ``inspect stats`` waits for the entries of steps. Its caller usually waits for one second."""
+"""Seconds that ``inspect stats`` waits for the entries of bootsteps. Its caller usually waits for one second."""
 
 
 class UserComponents(NodeObserver):
-    """Connects a worker's steps, commands and signal receivers to its node. Implements `NodeAccess`.
+    """Connects a worker's bootsteps, commands and signal receivers to its node. Implements `NodeAccess`.
 
     Args:
         end_worker: Starts a warm shutdown of the whole worker.
@@ -90,22 +90,22 @@ class UserComponents(NodeObserver):
         self.scaling = scaling
 
     def start(self) -> None:
-        """Start the thread for user code and the steps, and wait for them.
+        """Start the thread for user code and the bootsteps, and wait for them.
 
         Raises:
-            ImproperlyConfigured: A step raised, or removed a format from `accept_content`.
+            ImproperlyConfigured: A bootstep raised, or removed a format from `accept_content`.
         """
         self._hub.start(self.end_worker)
-        started = self._hub.submit(self._start_steps)
+        started = self._hub.submit(self._start_bootsteps)
         while futures.wait([started], _SLOW_S).not_done:
-            text = "no task is taken yet, because the step %s is still starting"
+            text = "no task is taken yet, because the bootstep %s is still starting"
             starting = self._consumer.blueprint.starting or self._worker.blueprint.starting
-            log.warning(text, starting, extra={"action": "step_slow"})
+            log.warning(text, starting, extra={"action": "bootstep_slow"})
         started.result()
 
     def stop(self) -> None:
-        """Stop the steps, send `worker_shutdown` and end the thread. Give up when the grace period has passed."""
-        stopped = self._hub.submit(self._stop_steps)
+        """Stop the bootsteps, send `worker_shutdown` and end the thread. Give up when the grace period has passed."""
+        stopped = self._hub.submit(self._stop_bootsteps)
         deadline_at = max(self._deadline_at or 0.0, time.monotonic()) + _STOP_S
         while futures.wait([stopped], min(_SLOW_S, deadline_at - time.monotonic())).not_done:
             if time.monotonic() >= deadline_at:
@@ -113,7 +113,7 @@ class UserComponents(NodeObserver):
                 log.error(text, self._hub.running, extra={"action": "user_code_stuck"})
                 break
             log.warning(
-                "waiting for user code to stop (%s is running)", self._hub.running, extra={"action": "step_slow"}
+                "waiting for user code to stop (%s is running)", self._hub.running, extra={"action": "bootstep_slow"}
             )
         self._hub.stop()
 
@@ -171,15 +171,15 @@ class UserComponents(NodeObserver):
 
         self._hub.notify(serve, run)
 
-    def step_info(self) -> Mapping[str, Any]:
-        """Return the steps' entries for ``inspect stats``, or none if the thread for user code is busy."""
+    def bootstep_info(self) -> Mapping[str, Any]:
+        """Return the bootsteps' entries for ``inspect stats``, or none if the thread for user code is busy."""
         if not (self._worker.steps or self._consumer.steps):
             return {}
-        asked = self._hub.submit(self._step_info)
+        asked = self._hub.submit(self._bootstep_info)
         if futures.wait([asked], _INFO_S).not_done:
             return {}
         if asked.exception() is not None:
-            log.error("info() of a step raised", exc_info=asked.exception(), extra={"action": "step_failed"})
+            log.error("info() of a bootstep raised", exc_info=asked.exception(), extra={"action": "step_failed"})
             return {}
         info: Mapping[str, Any] = asked.result()
         return info
@@ -197,7 +197,7 @@ class UserComponents(NodeObserver):
             self._hub.call_soon(self._commands.start_consuming)
 
     def on_node_stopping(self, signal_name: str, request: StopRequested, is_cold: bool) -> None:
-        """Send `worker_shutting_down` and stop the consumer steps."""
+        """Send `worker_shutting_down` and stop the consumer bootsteps."""
         self._ending.acquire(blocking=False)
         self._is_cold = is_cold
         self._deadline_at = time.monotonic() + (float("inf") if request.grace_s is None else request.grace_s)
@@ -211,14 +211,14 @@ class UserComponents(NodeObserver):
 
     # On the thread for user code.
 
-    def _start_steps(self) -> None:
+    def _start_bootsteps(self) -> None:
         worker = self._worker
         worker.blueprint.start(worker)
         worker.blueprint.send_all(worker, "register_with_event_loop", reverse=False, args=(self._hub,))
         self._consumer.blueprint.start(self._consumer)
         worker._refuse_late_content()  # noqa: SLF001 - not for applications
 
-        # The node has its queues already, so what a step has selected is passed on as commands.
+        # The node has its queues already, so what a bootstep has selected is passed on as commands.
         earlier = self._commands.queues
         selected = worker._reselect_queues(earlier)  # noqa: SLF001 - not for applications
         for name in selected:
@@ -228,10 +228,10 @@ class UserComponents(NodeObserver):
             if name not in selected:
                 self._consumer.cancel_task_queue(name)
 
-    def _step_info(self) -> dict[str, Any]:
+    def _bootstep_info(self) -> dict[str, Any]:
         return {**self._worker.blueprint.info(self._worker), **self._consumer.blueprint.info(self._consumer)}
 
-    def _stop_steps(self) -> None:
+    def _stop_bootsteps(self) -> None:
         for parent in (self._consumer, self._worker):
             parent.blueprint.stop(parent, terminate=self._is_cold)
         # Only a shutdown sets the deadline. Without one, only this node ends or the worker never started, so

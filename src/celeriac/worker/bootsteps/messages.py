@@ -168,10 +168,10 @@ class ConsumerChannel:
 
 
 class ConsumerStep(StartStopStep):
-    """A step that consumes messages of your own format. Add it to ``app.steps["consumer"]``."""
+    """A bootstep that consumes messages of your own format. Add it to ``app.steps["consumer"]``."""
 
     consumers: Sequence[Any] | None = None
-    """What `get_consumers` returned, while the step is running."""
+    """What `get_consumers` returned, while the bootstep is running."""
     _readers: Sequence[_QueueReader] = ()
 
     def get_consumers(self, channel: Any) -> Sequence[Any]:
@@ -273,8 +273,8 @@ class _QueueReader(threading.Thread):
 
         self._broker.stop_consuming(names)
         with suppress(CeleriacError):  # the messages return when their lease ends
-            released = [Settlement(receipt, Requeue()) for receipt in tuple(self._unsettled)]
-            self._broker.settle([*self._uncommitted, *released])
+            requeued = [Settlement(receipt, Requeue()) for receipt in tuple(self._unsettled)]
+            self._broker.settle([*self._uncommitted, *requeued])
         self._broker.close()
 
     def _take(self, names: Sequence[str], wait_s: float) -> None:

@@ -29,7 +29,7 @@ from celeriac._core.wire.ipc import DoneFrame
 from celeriac._core.wire.records import decode_record
 from celeriac.worker.bootsteps.messages import ReceivedMessage
 from celeriac.worker.config import WorkerConfig
-from celeriac.worker.control.snapshot import HeldTask
+from celeriac.worker.control.snapshot import ClaimedTask
 from celeriac.worker.request import Request, has_replaced_hooks, names_own_request, safe_formats
 
 _REQUESTS_MAX = 10_000
@@ -91,12 +91,12 @@ class TaskNotifier:
                 _remember(self._requests, _key_of(head), request)
         return request
 
-    def describe(self, held: HeldTask) -> Request:
+    def describe(self, claimed: ClaimedTask) -> Request:
         """Return a new request without hooks for a task of a snapshot. Any thread may call this."""
-        request = Request(held.delivery, head=held.head, task=self.tasks[held.head.task], config=self._config)
-        if held.started_at is not None:
-            request.time_start = _wall_time(held.started_at)
-            request.worker_pid = held.pid
+        request = Request(claimed.delivery, head=claimed.head, task=self.tasks[claimed.head.task], config=self._config)
+        if claimed.started_at is not None:
+            request.time_start = _wall_time(claimed.started_at)
+            request.worker_pid = claimed.pid
         return request
 
     def _last_use(self, delivery: Delivery, head: Head) -> Request:

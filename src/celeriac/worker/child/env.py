@@ -129,8 +129,8 @@ class ExecutionSlot:
     Create it on the thread that runs the jobs.
 
     Args:
-        guard: The `Shield` that defers interrupts during this thread's critical sections, if other threads may
-            interrupt it. It is unrelated to the `RunInterceptor` of a feature.
+        shield: The `Shield` that defers interrupts during this thread's critical sections, if other threads may
+            interrupt it.
         waiting: Returns the context manager that a run enters while it waits for the result of another task, which
             frees the slot meanwhile.
     """

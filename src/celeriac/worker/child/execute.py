@@ -6,11 +6,11 @@ such as a retry or the next step of a chain), and the *verdict*, which says whet
 requeued or made a dead letter. A job goes through these stages:
 
 1. `_begin` decodes the message, and creates the `Run` and its `OutcomeBuilder`.
-2. `_prepare_run` asks the task's *guards* whether the body may run. A guard is the object through which a feature, such
+2. `_prepare_run` asks the task's *interceptors* whether the body may run. An interceptor is the object through which a feature, such
    as unique, durable or atomic tasks, takes part in a run (`celeriac.worker.child.interceptors`). The function then reads the
    workflow that follows the task, and reports the start.
 3. `_carry_out` sends the signals, and calls the body and its hooks through `celeriac._core.execution.body`.
-4. The builder encodes the outcome (`celeriac.worker.child.outcome`), and the guards are told of it.
+4. The builder encodes the outcome (`celeriac.worker.child.outcome`), and the interceptors are told of it.
 5. A durable task may be waiting in `durable.call` for this task, which is then a *member* of the call.
    `_end_member` stores its outcome for the waiting task.
 
@@ -18,10 +18,10 @@ requeued or made a dead letter. A job goes through these stages:
 variations:
 
 - A job may come with a *final state*, which the node has decided after a crash, a hard time limit or a revocation. A
-  guard can also decide one. The child then runs the *failure path*: it skips the body, calls the hooks and error
+  interceptor can also decide one. The child then runs the *failure path*: it skips the body, calls the hooks and error
   callbacks, and records that state.
 - A *plain* job uses no special feature (`celeriac._core.engine.plain`). Unless it runs on an event loop, it normally
-  skips the guards, and its headers are decoded only if something reads them. For a *series* of short plain jobs of one
+  skips the interceptors, and its headers are decoded only if something reads them. For a *series* of short plain jobs of one
   task (`celeriac._core.pools.prefork`), `JobSlot.plan_series` also reads the task's options only once.
 - The job of a periodic task is enclosed by the checks in `celeriac.worker.child.ticks`, which drop a run that was sent
   twice or would overlap with the previous one.
@@ -139,9 +139,9 @@ The compatibility package installs the function when ``celery.app.trace`` is imp
 
 
 class _AdmittedRun(Struct, frozen=True):
-    """A run that its guards have allowed to start, as `_begin` returns it.
+    """A run that its interceptors have allowed to start, as `_begin` returns it.
 
-    The guards are kept here and not in the builder, because they refer to the builder and would form a reference cycle.
+    The interceptors are kept here and not in the builder, because they refer to the builder and would form a reference cycle.
     """
 
     builder: OutcomeBuilder
@@ -307,10 +307,10 @@ async def perform_async(
     has_blocking_interceptors = (
         task is not None and cast("InterceptorSource", task._celeriac).has_blocking_interceptors()
     )
-    # For a repeated delivery, a guard looks up whether the earlier run has stored its outcome for a durable caller.
+    # For a repeated delivery, an interceptor looks up whether the earlier run has stored its outcome for a durable caller.
     may_have_ended_member = history and _is_linked(message, slot.env)
 
-    # A *watched* message is part of a replacement whose end other calls wait for, and has a guard for that too.
+    # A *watched* message is part of a replacement whose end other calls wait for, and has an interceptor for that too.
     uses_store = (
         message.content_type == BLOB or has_blocking_interceptors or is_watched(message) or may_have_ended_member
     )
@@ -757,10 +757,10 @@ def _attempt_number(policy: TaskPolicy, history: int) -> int:
 
 
 def _prepare_run(delivery: DeliveredCall, final_state: FinalState | None) -> _AdmittedRun | JobResult:
-    """Ask the guards, give a run its signals and workflow, and report its start.
+    """Ask the interceptors, give a run its signals and workflow, and report its start.
 
-    The job's result is returned instead if the body is not to run: a guard has ended the job, the workflow cannot be
-    read, or the node or a guard has decided a final state. Each guard is given the final state of the one before it.
+    The job's result is returned instead if the body is not to run: an interceptor has ended the job, the workflow cannot be
+    read, or the node or an interceptor has decided a final state. Each interceptor is given the final state of the one before it.
     """
     builder = delivery.builder
     interceptors = cast("InterceptorSource", builder.run.task._celeriac).run_interceptors(delivery, final_state)

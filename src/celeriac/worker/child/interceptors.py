@@ -2,13 +2,13 @@
 
 Some features have to consult a store before a message runs. An equal call may already have the outcome, another worker
 may hold the journal of a durable task, and an atomic task may have committed before its process died. Each of these
-features has a `RunInterceptor` in its module ``interceptor.py``. `celeriac.worker.child.execute` gets the guards of a delivery from
+features has a `RunInterceptor` in its module ``interceptor.py``. `celeriac.worker.child.execute` gets the interceptors of a delivery from
 its task, and calls them at the same points of every run without knowing which features they belong to.
 
 A *job* is one delivery of a message to a child, and its `JobResult` is what the node commits for it. A *final state* is
 a state, such as FAILURE after a crash, that is recorded for a call without running its body.
 
-A *plain* job, which uses no special feature (`celeriac._core.engine.plain`), has no guards. The checks of a periodic
+A *plain* job, which uses no special feature (`celeriac._core.engine.plain`), has no interceptors. The checks of a periodic
 task (`TickInterceptor`) are not a `RunInterceptor`, because they begin before the message is decoded, and also enclose a job that
 has no run.
 """
@@ -57,7 +57,7 @@ class DeliveredCall(Struct, frozen=True):
             builder.workflow = fallback_workflow(builder.env, self.tasks, builder.run, builder.fields)
 
     def result_without_body(self, state: str, summary: OutcomeSummary) -> JobResult:
-        """Return the job's result, once a guard has given the builder an outcome in place of the body's."""
+        """Return the job's result, once an interceptor has given the builder an outcome in place of the body's."""
         builder = self.builder
         if builder.requeue_after_s:  # a store was unavailable, so nothing is committed and the message comes again
             return JobResult(states.SKIPPED, Requeue(builder.requeue_after_s))
@@ -80,11 +80,11 @@ class RunInterceptor(Protocol):
         """Decide what becomes of the delivery.
 
         Args:
-            final_state: The state that the node or an earlier guard has given the call, or None if its body is to run.
+            final_state: The state that the node or an earlier interceptor has given the call, or None if its body is to run.
 
         Returns:
-            None to run the body, or the final state to record instead; the next guard is given either. A `JobResult`
-            ends the job, and no further guard is asked.
+            None to run the body, or the final state to record instead; the next interceptor is given either. A `JobResult`
+            ends the job, and no further interceptor is asked.
         """
         ...
 
@@ -109,15 +109,15 @@ class RunInterceptor(Protocol):
         return
 
     def record_answer(self, result: JobResult) -> None:
-        """Note that `admit` of one of the guards has ended the job with this result."""
+        """Note that `admit` of one of the interceptors has ended the job with this result."""
         return
 
 
 class InterceptorSource(Protocol):
-    """The members of `task._celeriac` through which a child gets the guards, since it cannot import the features."""
+    """The members of `task._celeriac` through which a child gets the interceptors, since it cannot import the features."""
 
     def run_interceptors(self, delivery: DeliveredCall, final_state: FinalState | None) -> Sequence[RunInterceptor]:
-        """Return the guards of a delivery, in the order in which they decide."""
+        """Return the interceptors of a delivery, in the order in which they decide."""
         ...
 
     def end_member(self, workflow: Workflow, result: JobResult) -> JobResult:
@@ -125,5 +125,5 @@ class InterceptorSource(Protocol):
         ...
 
     def has_blocking_interceptors(self) -> bool:
-        """Return whether the guards of this task wait for a store before a coroutine starts."""
+        """Return whether the interceptors of this task wait for a store before a coroutine starts."""
         ...

@@ -114,7 +114,7 @@ def map_slot_table(fd: int, offset: int, size: int) -> SlotTable:
 
 
 class ChildPosition(Struct, frozen=True):
-    """The place of a new child in its worker: its index, its pool and its records in the slot table.
+    """The position of a new child in its worker: its index, its pool and its records in the slot table.
 
     The supervisor creates it from the node's request for a child, and it is passed to `run_child`.
     """

@@ -86,7 +86,7 @@ class TickInterceptor:
         self._task = tasks.get(job.message.task)
         self._headers = read_tick_headers(job.message.headers)
         self._lock = overlap_lock(job)
-        self._held_in: AtomicKvStore | None = None
+        self._locked_in: AtomicKvStore | None = None
         """The store in which this job has taken the overlap lock, or None if it has not taken it."""
 
     def admit(self, final_state: FinalState | None) -> JobResult | FinalState | None:
@@ -109,7 +109,7 @@ class TickInterceptor:
         try:
             kv = self._task._celeriac.open_state_store("periodic tasks")
             is_first = kv.add_if_absent(mark.started_key, mark.copy.encode(), mark.keep_s)
-            is_started_copy = is_first or _claim(kv, mark.started_key, mark.copy.encode(), mark.keep_s)
+            is_started_copy = is_first or _acquire(kv, mark.started_key, mark.copy.encode(), mark.keep_s)
             if not is_started_copy:
                 log_tasks.tick_left_out(message, "a scheduler or a gateway has sent this run twice")
                 return _DUPLICATE
@@ -140,9 +140,9 @@ class TickInterceptor:
         lock = self._lock
         if lock is None:
             return True
-        if not _claim(kv, lock.key, lock.value, OVERLAP_LEASE_S):
+        if not _acquire(kv, lock.key, lock.value, OVERLAP_LEASE_S):
             return False
-        self._held_in = kv
+        self._locked_in = kv
 
         waiting_id, continued = kv.get_many([waiting_key(lock.key), continued_key(lock.key)])
         if waiting_id not in (None, run_id):
@@ -183,7 +183,7 @@ class TickInterceptor:
                 if wait_s > 0:
                     # The run goes on in a retry or a durable continuation, and keeps others out until then.
                     kv = self._task._celeriac.open_state_store("periodic tasks")
-                    _claim(kv, waiting_key(lock.key), mark.id.encode(), wait_s)
+                    _acquire(kv, waiting_key(lock.key), mark.id.encode(), wait_s)
                     if not self._task._celeriac.policy.is_durable:
                         kv.add_if_absent(continued_key(lock.key), ContinuedRun(mark.id).encode(), _RETRY_WAIT_MAX_S)
                 elif has_ended and result is not _DUPLICATE:
@@ -193,9 +193,9 @@ class TickInterceptor:
                         kv.set(continued_key(lock.key), replaced.encode(), _RETRY_WAIT_MAX_S)
                     kv.compare_and_set(waiting_key(lock.key), mark.id.encode(), None, None)
 
-        if self._held_in is not None:  # last, so that a run which goes on always has one of its keys
+        if self._locked_in is not None:  # last, so that a run which goes on always has one of its keys
             with suppress(BackendError), best_effort_writes():  # the node tries again
-                self._held_in.compare_and_set(lock.key, lock.value, None, None)
+                self._locked_in.compare_and_set(lock.key, lock.value, None, None)
 
     def _wait_s(self, task: Runnable, result: JobResult) -> float:
         """Return for how many seconds the run must keep other runs out after this job, or 0 if it does not go on.
@@ -228,10 +228,10 @@ def _time_to_start_s(message: Message, now: float) -> float:
     return min(due_at - now + _RETRY_LATE_S, _RETRY_WAIT_MAX_S)
 
 
-def _claim(kv: AtomicKvStore, key: str, value: bytes, ttl_s: float) -> bool:
-    """Set a key unless it has another owner, and return whether it has this value now.
+def _acquire(kv: AtomicKvStore, key: str, value: bytes, ttl_s: float) -> bool:
+    """Set a key unless it belongs to another run or copy, and return whether it has this value now.
 
-    The first word of a value names its owner. A later attempt at a run can so take over the lock of an earlier one.
+    The first word of a value says to which it belongs. A later attempt at a run can so take over the lock of an earlier one.
     """
     if kv.add_if_absent(key, value, ttl_s):
         return True

@@ -53,7 +53,7 @@ from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.config import WorkerApp, WorkerConfig, hidden_in_worker
 from celeriac.worker.control.revoked import RevokedStamps, SetQueues, stamps_of
 from celeriac.worker.control.snapshot import (
-    HeldTask,
+    ClaimedTask,
     NodeSnapshot,
     broker_facts,
     pool_facts,
@@ -186,11 +186,11 @@ class CommandHandlers:
         """Run a command and return its reply. Handler errors propagate; an unknown command raises KeyError."""
         return self._handlers[command](arguments, snapshot)
 
-    def _infos(self, arguments: Arguments, snapshot: NodeSnapshot, helds: Sequence[Any]) -> list[dict[str, Any]]:
-        infos = [task_info(held, self._config.hostname, snapshot.now) for held in helds]
+    def _infos(self, arguments: Arguments, snapshot: NodeSnapshot, claimed_tasks: Sequence[Any]) -> list[dict[str, Any]]:
+        infos = [task_info(claimed, self._config.hostname, snapshot.now) for claimed in claimed_tasks]
         if not arguments["safe"]:
-            for info, held in zip(infos, helds, strict=True):
-                info.update(self._values(held.delivery.message))
+            for info, claimed in zip(infos, claimed_tasks, strict=True):
+                info.update(self._values(claimed.delivery.message))
         return infos
 
     def _values(self, message: Message) -> dict[str, Any]:
@@ -207,15 +207,15 @@ class CommandHandlers:
 
     def _query(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, Any]:
         found = query(snapshot, arguments["ids"], self._config.hostname)
-        for held in (*snapshot.running, *snapshot.waiting):
-            if held.head.id in found:
-                _, request = found[held.head.id]
-                request.update(self._values(held.delivery.message))
+        for claimed in (*snapshot.running, *snapshot.waiting):
+            if claimed.head.id in found:
+                _, request = found[claimed.head.id]
+                request.update(self._values(claimed.delivery.message))
 
-        for held in snapshot.running:
-            if held.head.id in found:
-                _, request = found[held.head.id]
-                request.update(self._log_of(held))
+        for claimed in snapshot.running:
+            if claimed.head.id in found:
+                _, request = found[claimed.head.id]
+                request.update(self._log_of(claimed))
 
         if missing := set(arguments["ids"]) - found.keys():
             for entry in self._scheduled({"safe": False}, snapshot):
@@ -224,27 +224,27 @@ class CommandHandlers:
         return found
 
     def _working_for(self, arguments: Arguments, snapshot: NodeSnapshot) -> list[str]:
-        messages = [held.delivery.message for held in (*snapshot.running, *snapshot.waiting)]
+        messages = [claimed.delivery.message for claimed in (*snapshot.running, *snapshot.waiting)]
         return sorted(ids_working_for(arguments["task_id"], messages))
 
-    def _child_of(self, held: HeldTask) -> InspectedChild | None:
-        return None if held.child is None else self._inspected(held.child)
+    def _child_of(self, claimed: ClaimedTask) -> InspectedChild | None:
+        return None if claimed.child is None else self._inspected(claimed.child)
 
-    def _log_of(self, held: HeldTask) -> dict[str, Any]:
+    def _log_of(self, claimed: ClaimedTask) -> dict[str, Any]:
         """Return the last log lines of a running task, and the level from which they are kept or None if none are."""
-        child = self._child_of(held)
-        data = b"" if child is None else child.logs(frozenset({held.seq})).get(held.seq, b"")
+        child = self._child_of(claimed)
+        data = b"" if child is None else child.logs(frozenset({claimed.seq})).get(claimed.seq, b"")
         level = logging.getLevelName(level_of(self._config.loglevel)) if self._config.log_lines_max else None
         return {"log": to_builtins(decode_log(data)), "log_level": level}
 
     def _stack(self, arguments: Arguments, snapshot: NodeSnapshot) -> Any:
         """Return the `TaskStack` of a task, or None if it is not running here. This may take seconds."""
-        held = next((held for held in snapshot.running if held.head.id == arguments["task_id"]), None)
-        if held is None:
+        claimed = next((claimed for claimed in snapshot.running if claimed.head.id == arguments["task_id"]), None)
+        if claimed is None:
             return None
-        is_alone = sum(other.pid == held.pid for other in snapshot.running) == 1
-        found = read_task_stack(self._child_of(held), held.seq, is_alone=is_alone)
-        return to_builtins(replace(found, worker=self._config.hostname, pid=held.pid))
+        is_alone = sum(other.pid == claimed.pid for other in snapshot.running) == 1
+        found = read_task_stack(self._child_of(claimed), claimed.seq, is_alone=is_alone)
+        return to_builtins(replace(found, worker=self._config.hostname, pid=claimed.pid))
 
     def _conf(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, Any]:
         """Return the settings. As in Celery, `include` also lists the modules of the registered tasks."""
@@ -333,7 +333,7 @@ class CommandHandlers:
             return {"ok": f"tasks {set(ids)} flagged as revoked"}
 
         wanted = set(ids)
-        running_ids = revocable_ids(*(held.delivery.message for held in snapshot.running))
+        running_ids = revocable_ids(*(claimed.delivery.message for claimed in snapshot.running))
         here = [task_id for task_id in dict.fromkeys(running_ids) if task_id in wanted]
         return {"ok": f"terminate: {', '.join(here) or 'tasks unknown'}"}
 
@@ -343,19 +343,19 @@ class CommandHandlers:
         A message that was acknowledged before its task started has left the broker, and has to be stored anew.
         """
         wanted = set(arguments["task_id"])
-        here = [held for held in snapshot.running if held.head.id in wanted]
+        here = [claimed for claimed in snapshot.running if claimed.head.id in wanted]
         # All tasks are checked first, so that a refusal terminates none of them.
-        for held in here:
+        for claimed in here:
             can_store_anew = (
-                self._broker.failures is not None and self._tasks[held.head.task]._celeriac.policy.keep_failures
+                self._broker.failures is not None and self._tasks[claimed.head.task]._celeriac.policy.keep_failures
             )
-            if held.acked and not can_store_anew:
+            if claimed.acked and not can_store_anew:
                 return {
-                    "error": f"task {held.head.id} cannot be kept, because it was acknowledged before it ran and its "
+                    "error": f"task {claimed.head.id} cannot be kept, because it was acknowledged before it ran and its "
                     "failures are not kept (acks_late, keep_failures); nothing was terminated on this worker"
                 }
 
-        ids = tuple(held.head.id for held in here)
+        ids = tuple(claimed.head.id for claimed in here)
         self._post(TasksTerminatedToKeep(ids))
         return {"ok": f"terminate: {', '.join(ids) or 'tasks unknown'}"}
 
@@ -410,7 +410,7 @@ class CommandHandlers:
         wanted.add(headers)
         if not terminate:
             return {"ok": f"headers {headers} flagged as revoked, but not terminated"}
-        here = any(wanted.cover(stamps_of(held.delivery.message)) for held in snapshot.running)
+        here = any(wanted.cover(stamps_of(claimed.delivery.message)) for claimed in snapshot.running)
         return {"ok": f"headers {headers} {'revoked' if here else 'were not terminated'}"}
 
     def _time_limit(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
@@ -578,7 +578,7 @@ class CommandHandlers:
         `untold` has the ids for which the sender has written no journal, and `revoked` has the calls whose parts are to
         be found. Return the ids in `untold` whose durable work has begun and not ended.
         """
-        running = [held.delivery.message for held in snapshot.running]
+        running = [claimed.delivery.message for claimed in snapshot.running]
         try:
             return self._worker_app._celeriac.revoke_journals(untold, running, revoked, terminate=terminate)
         except CeleriacError as error:
@@ -589,7 +589,7 @@ class CommandHandlers:
         """Record a revocation in the store. Celeriac clients do this before they broadcast; other clients do not.
 
         If the broker can revoke waiting tasks, their delayed messages are also made due, and REVOKED is stored for the
-        unfinished tasks that no worker holds. Both steps leave out the durable tasks that have `begun`.
+        unfinished tasks that no worker holds. Both searches leave out the durable tasks that have `begun`.
         """
         admin = self._broker.admin
         if admin is None:
@@ -604,8 +604,8 @@ class CommandHandlers:
         if backend is None:
             return
 
-        held_ids = revocable_ids(*(held.delivery.message for held in (*snapshot.running, *snapshot.waiting)))
-        busy_ids = {*held_ids, *begun}
+        claimed_ids = revocable_ids(*(claimed.delivery.message for claimed in (*snapshot.running, *snapshot.waiting)))
+        busy_ids = {*claimed_ids, *begun}
         wall = time.time()
         final = FinalState(REVOKED, "TaskRevokedError", ("revoked",))
         backend.write(

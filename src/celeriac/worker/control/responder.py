@@ -60,7 +60,7 @@ class UserCode(Protocol):
         """Call `serve` on that thread, with a function that runs `command` with a mapping of arguments."""
         ...
 
-    def step_info(self) -> Mapping[str, Any]:
+    def bootstep_info(self) -> Mapping[str, Any]:
         """Return the entries that bootsteps add to the reply to ``stats``."""
         ...
 
@@ -167,7 +167,7 @@ class ControlResponder(threading.Thread):
             arguments = checked_arguments(command, request.arguments)
             answer = self._commands.answer(command.name, arguments, snapshot)
             if command.name == "stats" and self._user_code is not None:
-                answer = {**answer, **self._user_code.step_info()}
+                answer = {**answer, **self._user_code.bootstep_info()}
             ends = command.name == "shutdown"
         except Exception as exc:  # noqa: BLE001 - the thread goes on
             answer = {"error": _error(exc)}

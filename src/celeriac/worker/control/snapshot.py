@@ -29,7 +29,7 @@ _PRIORITIES = {None: 0, "low": 0, "normal": 0, "high": 0}
 """Named priorities have no numeric equivalent in Celery."""
 
 
-class HeldTask(NamedTuple):
+class ClaimedTask(NamedTuple):
     """A task that a node is running or has reserved."""
 
     delivery: Delivery
@@ -69,8 +69,8 @@ class NodeSnapshot(Struct, frozen=True):
     """The state of a node at one moment."""
 
     now: Now
-    running: tuple[HeldTask, ...]
-    waiting: tuple[HeldTask, ...]
+    running: tuple[ClaimedTask, ...]
+    waiting: tuple[ClaimedTask, ...]
     """The tasks that are claimed and not known to have started, which Celery calls reserved."""
     running_count: int
     waiting_count: int
@@ -91,8 +91,8 @@ class NodeSnapshot(Struct, frozen=True):
 def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[str, int], now: Now) -> NodeSnapshot:
     """Copy the engine's state. Runs on the node's thread, so it must be fast."""
     # The counts are complete, but the lists have at most `SHOWN_MAX` tasks each.
-    running: list[HeldTask] = []
-    waiting: list[HeldTask] = []
+    running: list[ClaimedTask] = []
+    waiting: list[ClaimedTask] = []
     running_count = 0
     waiting_count = 0
     for child in state.children.values():
@@ -103,12 +103,12 @@ def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[s
         if len(running) < SHOWN_MAX or len(waiting) < SHOWN_MAX:
             for job in child.in_flight.values():
                 if job.started_at is not None:
-                    running.append(_held(job, pid, child.id))
+                    running.append(_claimed_task(job, pid, child.id))
                 else:
-                    waiting.append(_held(job, None))
+                    waiting.append(_claimed_task(job, None))
 
     waiting_count += len(state.backlog)
-    waiting += [_held(job, None) for job in islice(state.backlog, SHOWN_MAX)]
+    waiting += [_claimed_task(job, None) for job in islice(state.backlog, SHOWN_MAX)]
 
     return NodeSnapshot(
         now=now,
@@ -125,22 +125,22 @@ def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[s
     )
 
 
-def _held(job: InFlightJob, pid: int | None, child: int | None = None) -> HeldTask:
-    return HeldTask(
+def _claimed_task(job: InFlightJob, pid: int | None, child: int | None = None) -> ClaimedTask:
+    return ClaimedTask(
         job.arrival.delivery, job.head, started_at=job.started_at, acked=job.acked, pid=pid, child=child, seq=job.seq
     )
 
 
-def task_info(held: HeldTask, node: str, now: Now) -> dict[str, Any]:
+def task_info(claimed: ClaimedTask, node: str, now: Now) -> dict[str, Any]:
     """Format a task for `active` and `reserved`, with the argument reprs from its message."""
-    started_at = None if held.started_at is None else now.wall - (now.monotonic - held.started_at)
+    started_at = None if claimed.started_at is None else now.wall - (now.monotonic - claimed.started_at)
     return {
-        **_described(held.head, held.delivery.message, node),
+        **_described(claimed.head, claimed.delivery.message, node),
         "time_start": started_at,
-        "time_ready": ready_at(held.delivery.message, held.head),
-        "acknowledged": held.acked,
-        "delivery_info": _delivery_info(held.delivery.message, history_of(held.delivery) > 0),
-        "worker_pid": held.pid,
+        "time_ready": ready_at(claimed.delivery.message, claimed.head),
+        "acknowledged": claimed.acked,
+        "delivery_info": _delivery_info(claimed.delivery.message, history_of(claimed.delivery) > 0),
+        "worker_pid": claimed.pid,
     }
 
 
@@ -187,10 +187,10 @@ def query(snapshot: NodeSnapshot, ids: Iterable[str], node: str) -> dict[str, An
     """Return ``[state, info]`` by task id for those of `ids` that the node holds."""
     wanted = set(ids)
     found: dict[str, Any] = {}
-    for state, helds in (("active", snapshot.running), ("reserved", snapshot.waiting)):
-        for held in helds:
-            if held.head.id in wanted:
-                found[held.head.id] = [state, task_info(held, node, snapshot.now)]
+    for state, claimed_tasks in (("active", snapshot.running), ("reserved", snapshot.waiting)):
+        for claimed in claimed_tasks:
+            if claimed.head.id in wanted:
+                found[claimed.head.id] = [state, task_info(claimed, node, snapshot.now)]
     return found
 
 

@@ -11,7 +11,7 @@ buffer and wakes the node. The node then takes the buffered message, and claims 
 waiting.
 
 A blocking `take` cannot be cancelled, so a message may arrive after the demand has ended. It stays in the buffer
-briefly, in case a slot becomes free. After that it is released to its queue, which does not count as an attempt to run
+briefly, in case a slot becomes free. After that it is requeued, which does not count as an attempt to run
 it.
 """
 
@@ -106,7 +106,7 @@ class WakeupAdapter(Wakeups):
         """Do nothing, because the broker itself wakes other blocked consumers."""
 
     def close(self) -> None:
-        """Release buffered messages, stop the thread and close the descriptor. This method is idempotent."""
+        """Requeue buffered messages, stop the thread and close the descriptor. This method is idempotent."""
         with self._state:
             self._closed = True
             self._has_demand = False
@@ -149,10 +149,10 @@ class WakeupAdapter(Wakeups):
         | yes | empty | Return the queues, or wait until `listen` names some. |
         | yes | filled | Wait until the node takes the message or its demand ends. |
         | no | empty | Wait for demand. |
-        | no | filled | Wait until `kept_until`. Then return no queues, so that the caller releases the message. |
+        | no | filled | Wait until `kept_until`. Then return no queues, so that the caller requeues the message. |
 
         `kept_until` is set before each untimed wait, not after it. The time in the buffer therefore counts from when
-        this thread last saw demand, and a message that has already waited that long is released as soon as the demand
+        this thread last saw demand, and a message that has already waited that long is requeued as soon as the demand
         ends. Only this thread fills the buffer, so an empty one stays empty during the wait.
         """
         with self._state:
@@ -173,7 +173,7 @@ class WakeupAdapter(Wakeups):
             return ()
 
     def _hand_back(self) -> None:
-        """Release the buffered messages to their queues. If the broker is unavailable, they return to the buffer."""
+        """Requeue the buffered messages. If the broker is unavailable, they return to the buffer."""
         with self._state:
             unwanted = self._buffer
             self._buffer = []
@@ -224,6 +224,6 @@ class BlockingConsumer(BrokerConsumer):
         return self._adapter.take(claim.queues, claim.limit, 0.0)
 
     def close(self) -> None:
-        """Stop listening and release buffered messages."""
+        """Stop listening and requeue buffered messages."""
         super().close()
         self._adapter.close()

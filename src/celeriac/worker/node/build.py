@@ -102,7 +102,7 @@ class NodeHost(Struct, frozen=True):
 def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: NodeHost) -> Generator[Node]:
     """Connect to the broker and the result store, start the bootsteps, and yield a node that is ready to run.
 
-    On exit, disconnect and then stop the bootsteps, so that a slow step cannot keep a message from other workers.
+    On exit, disconnect and then stop the bootsteps, so that a slow bootstep cannot keep a message from other workers.
 
     Raises:
         ImproperlyConfigured: A store is misconfigured, or the worker's other processes could not reach it, or a
@@ -209,7 +209,7 @@ def _assemble(
     """Create the node and start what runs beside it.
 
     Each part registers its cleanup with one of two stacks. `stores` has the connections and what uses them, and is
-    closed first. `user_code` stops the bootsteps afterwards, so that a slow step keeps no message from other workers.
+    closed first. `user_code` stops the bootsteps afterwards, so that a slow bootstep keeps no message from other workers.
     """
     app = worker.app
     config = context.config

@@ -45,7 +45,7 @@ class PendingHeaderResults:
             self._count()
 
     def before_commit(self, settlements: list[Settlement]) -> None:
-        """Count the queued results, and turn the settlement of each refused one into a release, in place.
+        """Count the queued results, and turn the settlement of each refused one into a `Requeue`, in place.
 
         Only a child can start a chord's body, so such a task runs again. Raises BackendUnavailable.
         """

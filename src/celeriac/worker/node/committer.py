@@ -1,7 +1,7 @@
 """The last stage of a task in a worker, in which its outcome is written to the broker and the result store.
 
 The consumer (`celeriac.worker.node.consumer`) calls `Committer.commit` with a batch of settlements. A *settlement*
-holds what belongs to one message: its *verdict* (acknowledge, release or bury), its result *records*, and its
+holds what belongs to one message: its *verdict* (acknowledge, requeue or bury), its result *records*, and its
 *follow-ups*, which are new messages such as a retry or the next step of a chain. Its *receipt* is the broker's handle
 for the claimed message, or None if the message was acknowledged before its task started. A receipt is *stale* if the
 node has lost the lease, so that another worker may have the message. A commit can also carry a *claim*, the request for
@@ -184,7 +184,7 @@ class Committer:
         self._trimmer = trimmer
 
         facts = broker.facts
-        self._one_step = facts.atomic_commit and not _is_separate(backend, broker)
+        self._is_one_transaction = facts.atomic_commit and not _is_separate(backend, broker)
         """Whether verdicts, follow-ups and records are all written in one transaction of the broker."""
         self._sends_with_ack = facts.atomic_commit or facts.atomic_follow_ups
         """Whether the broker can at least write the follow-ups in one transaction with the verdicts."""
@@ -214,7 +214,7 @@ class Committer:
         part of the batch was written.
         """
         try:
-            if self._one_step:
+            if self._is_one_transaction:
                 settled = self._broker.settle(settlements, claim)
             else:
                 settled = self._in_order(settlements, claim)
@@ -322,9 +322,9 @@ class Committer:
         return Commit(SettleResult(tuple(stale), deliveries), tuple(refused), error, other_errors=tuple(errors))
 
     def _in_order(self, settlements: Sequence[Settlement], claim: ClaimRequest | None) -> SettleResult:
-        """Commit in several steps, of which the acknowledgement is the last.
+        """Commit in several stages, of which the acknowledgement is the last.
 
-        The steps are: leave out the settlements whose lease is lost, publish the follow-ups unless they go with the
+        The stages are: leave out the settlements whose lease is lost, publish the follow-ups unless they go with the
         acknowledgement, keep the messages of failed tasks, write the records, and send the verdicts.
         """
         if _are_bare_acks(settlements):

@@ -5,7 +5,7 @@ The engine tells the node how many messages it wants, and which messages are fin
 consumer claims and commits in `BrokerConsumer.advance`, which the loop calls once `BrokerConsumer.due_at` has come. The
 aim is to make few requests to the broker without delaying any task.
 
-A *settlement* holds what is committed for one message: its verdict (acknowledge, release or bury), its result records,
+A *settlement* holds what is committed for one message: its verdict (acknowledge, requeue or bury), its result records,
 and its follow-up messages. A *wakeup* is the broker's notification that a queue has new messages. The queues are
 *drained* once a claim has returned fewer messages than it asked for. The consumer then waits for a wakeup, and also
 *polls* for delayed messages that have become due and for messages that were sent without a wakeup (see `QueueState`).
@@ -25,7 +25,7 @@ call of `BrokerConsumer.advance`, and follows these rules:
 
 Failures are handled as follows:
 
-- While the broker is unavailable, the consumer keeps the settlements and retries the step with backoff.
+- While the broker is unavailable, the consumer keeps the settlements and tries again with backoff.
 - A settlement is *stale* if the node has lost its lease, so that another worker may have the message. It is dropped and
   logged.
 - A settlement that the store rejects, or whose follow-ups need a full queue, is retried every second while the others
@@ -83,7 +83,7 @@ log = logging.getLogger("celeriac.worker")
 
 
 class Arrived(Struct, frozen=True, gc=False):
-    """The messages that a step has claimed. The node passes them to the engine as a `Delivered` event."""
+    """The messages that `advance` has claimed. The node passes them to the engine as a `Delivered` event."""
 
     deliveries: tuple[Delivery, ...]
     refill_s: float = 0.0
@@ -112,11 +112,11 @@ class QueueState(Enum):
     """What the consumer knows about its queues."""
 
     BUSY = auto()
-    """Any of them may have messages. The next step claims from all."""
+    """Any of them may have messages. The next `advance` claims from all."""
     DRAINED = auto()
     """The last claim returned less than requested. Only a wakeup or a poll that finds a change justifies another."""
     WOKEN = auto()
-    """They were drained, and a wakeup has named some of them since. The next step claims from those."""
+    """They were drained, and a wakeup has named some of them since. The next `advance` claims from those."""
 
 
 _RETRY_FIRST_S = 0.05
@@ -189,12 +189,12 @@ class BrokerConsumer:
         self._optional_state = broker.optional_state()
         self._deferred = DeferredOutcomes(broker.facts, report)
         self._is_deferring = False
-        """Whether the result store was down when the current step began."""
+        """Whether the result store was down when the current `advance` began."""
         self._logged_rejections: deque[str] = deque(maxlen=_LOGGED_REJECTIONS_MAX)
         self._confirm: set[Receipt] = set()
         """Receipts of at-most-once tasks, which start only after their acknowledgement is committed."""
         self._commit_times_s = deque([0.0], maxlen=_TIMED_COMMITS)
-        """How long the latest steps with a commit took. The initial 0 is the minimum until enough are measured."""
+        """How long the latest calls of `advance` with a commit took. The initial 0 is the minimum until enough are measured."""
         self.pending_start_records: list[Receipt] = []
         """Receipts of jobs that wait in their slots for `record_pending_starts`.
 
@@ -303,12 +303,12 @@ class BrokerConsumer:
         self.take_again()
 
     def take_again(self) -> None:
-        """Do not wait for a wakeup before the next take, because it may take from more places than the last."""
+        """Do not wait for a wakeup before the next take, because it may take from more queues or lanes than the last."""
         self._state = QueueState.BUSY
         self._advance_soon()
 
     def settle(self, settlements: Sequence[Settlement], confirm: Sequence[Receipt]) -> None:
-        """Queue settlements for the next step. The receipts in `confirm` are reported once they are committed."""
+        """Queue settlements for the next `advance`. The receipts in `confirm` are reported once they are committed."""
         self._pending += settlements
         self._confirm.update(confirm)
         self._poll_soon()
@@ -320,7 +320,7 @@ class BrokerConsumer:
         self._advance_soon()
 
     def record_start(self, receipt: Receipt) -> None:
-        """Queue a receipt whose start is recorded after the next step."""
+        """Queue a receipt whose start is recorded after the next `advance`."""
         self.pending_start_records.append(receipt)
         self._advance_soon()
 
@@ -411,7 +411,7 @@ class BrokerConsumer:
         """Stop listening."""
         self._stop_listening()
 
-    # ---------------------------------------------------------------- one step
+    # ---------------------------------------------------------------- advancing
 
     def advance(self) -> list[ConsumerEvent]:
         """Commit pending settlements, claim the wanted messages, and return the events. An outage schedules a retry."""
@@ -435,7 +435,7 @@ class BrokerConsumer:
                 self._offer_due(now)
         except UNAVAILABLE_ERRORS as exc:
             if self._has_store_gone_down():
-                self._state = QueueState.BUSY  # the next step goes on without it
+                self._state = QueueState.BUSY  # the next `advance` goes on without it
             else:
                 self._back_off(now, exc)
 
@@ -451,7 +451,7 @@ class BrokerConsumer:
         return events
 
     def _commit_and_claim(self, claim: ClaimRequest | None, now: float, events: list[ConsumerEvent]) -> None:
-        """Make the requests of a step. What has succeeded is in `events` even if a later request raises."""
+        """Make the requests of `advance`. What has succeeded is in `events` even if a later request raises."""
         commits = bool(self._pending)
         if commits and self._can_claim_in_commit():
             deliveries = self._commit(claim, events)
@@ -488,7 +488,7 @@ class BrokerConsumer:
         self.due_at = max(self._retry_at, min(due_at, self._rejected_retry_at))
 
     def _advance_soon(self) -> None:
-        """Make a step due now or, during an outage, at the next attempt."""
+        """Make `advance` due now or, during an outage, at the next attempt."""
         self.due_at = self._retry_at
 
     # ---------------------------------------------------------------- committing
@@ -559,7 +559,7 @@ class BrokerConsumer:
         return queues
 
     def _next_claim(self) -> ClaimRequest | None:
-        """Return what this step claims, or None if it has no reason to."""
+        """Return what this `advance` claims, or None if it has no reason to."""
         if not self._open_request or not self._queues:
             return None
 
@@ -704,7 +704,7 @@ class BrokerConsumer:
             self._pending += self._deferred.release_withheld()
 
     def _has_store_gone_down(self) -> bool:
-        """Probe the result store after a failed step, and return whether a new outage of it explains the error."""
+        """Probe the result store after `advance` has failed, and return whether a new outage of it explains the error."""
         return self._optional_state is not None and not self._is_deferring and self._optional_state.confirm_outage()
 
     def _back_off(self, now: float, exc: Exception) -> None:

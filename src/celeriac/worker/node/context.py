@@ -69,7 +69,7 @@ class NodeContext:
         """The counts of recent runs, for this worker's entry in the list of workers."""
 
         self.iteration_started_at = clock.monotonic()
-        """The monotonic time at which the event loop last began a turn, which is when its wait ended."""
+        """The monotonic time at which the event loop last began an iteration, which is when its wait ended."""
         self.is_running = False
         self.exit_code: int | None = None
         """Set when the event loop must end."""

@@ -16,7 +16,7 @@ log = logging.getLogger("celeriac.worker")
 _CHECK_S = 60.0
 _LOG_S = 10.0
 _CLOSE_S = 1.0
-_STEPS_MAX = 4
+_PAGES_MAX = 4
 """The most batches in one call, because the callers also commit outcomes and renew leases."""
 
 
@@ -40,7 +40,7 @@ class FailureTrimmer:
         self._check_at = now
 
         try:
-            for _ in range(_STEPS_MAX):
+            for _ in range(_PAGES_MAX):
                 expired, dropped = self._store.trim(self._limits)
                 self._log(dropped)
                 if not (expired or dropped):

@@ -1,12 +1,12 @@
-"""A node's requests for the places that durable tasks keep between two runs (`_core/engine/kept_permits.py`).
+"""A node's requests for the permits that durable tasks keep between two runs (`_core/engine/kept_permits.py`).
 
 A *place* is the share of a cluster-wide concurrency limit that one run takes. It is normally given back when the run
 ends. A durable task, however, may end a run only to go on in another, as when its worker is stopping. Users rely on the
-limit as a lock, so the task then *keeps* its places in the state store, where it is listed as their *holder*. The
-engine has three effects for that: `KeepPermits` stores the places, `FindKeptPermits` looks them up when the task's next
+limit as a lock, so the task then *keeps* its permits in the state store, where it is listed as their *holder*. The
+engine has three effects for that: `KeepPermits` stores the permits, `FindKeptPermits` looks them up when the task's next
 message arrives, and `FreeKeptPermits` gives them back.
 
-The next run of a task may begin on another node as soon as its message is committed, and must find the places as this
+The next run of a task may begin on another node as soon as its message is committed, and must find the permits as this
 run has left them. The node's loop therefore waits for each change, though only for a bounded time. The requests have
 their own thread, because on the thread of `celeriac.worker.node.permits` they could wait for longer than that.
 """
@@ -52,7 +52,7 @@ class _Request(NamedTuple):
 
 
 class KeptPermitService:
-    """The thread that keeps, finds and frees the places of durable tasks. It starts with the first request.
+    """The thread that keeps, finds and frees the permits of durable tasks. It starts with the first request.
 
     Args:
         make_store: Returns a new, unopened state store.
@@ -69,7 +69,7 @@ class KeptPermitService:
         self._overdue: _Request | None = None
         """The last request that did not finish in time. Until it has finished, the loop waits for no later request."""
         self._unfreed: dict[str, FreeKeptPermits] = {}
-        """The places that could not be freed yet, by holder. Only the thread uses this."""
+        """The permits that could not be freed yet, by holder. Only the thread uses this."""
 
     def submit(self, effect: KeptPermitsEffect) -> None:
         """Queue an effect, and wait for it if it is a change. Every `FindKeptPermits` is answered with `KeptPermitsFound`."""
@@ -81,8 +81,8 @@ class KeptPermitService:
             is_done = request.done.wait(_WRITE_WAIT_S)
             self._overdue = None if is_done else request
 
-        # If a request is overdue, the loop goes on without this write, and the task's next run may look for its places
-        # before they are stored. That run would then wait for its own places like any other call. Places that pass to
+        # If a request is overdue, the loop goes on without this write, and the task's next run may look for its permits
+        # before they are stored. That run would then wait for its own permits like any other call. Places that pass to
         # the task only now (`is_new`) are therefore freed again right after the write.
         if self._overdue is not None and isinstance(effect, KeepPermits) and effect.is_new:
             self._overdue = self._queue(FreeKeptPermits(effect.holder))
@@ -97,7 +97,7 @@ class KeptPermitService:
         request = _Request(effect, threading.Event())
         self._requests.put(request)
         if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="kept-places", daemon=True)
+            self._thread = threading.Thread(target=self._run, name="kept-permits", daemon=True)
             self._thread.start()
         return request
 
@@ -126,15 +126,15 @@ class KeptPermitService:
             events = self._carry_out(effect)
         except Exception as exc:  # noqa: BLE001 - without this thread, paused tasks would wait forever
             self._report(
-                "places_unavailable", f"durable tasks may lose their places, because the state store fails: {exc}"
+                "permits_unavailable", f"durable tasks may lose their permits, because the state store fails: {exc}"
             )
             if isinstance(effect, FindKeptPermits):
-                self._post(KeptPermitsFound(effect.seq, buckets=None))  # None means unknown, and () means no places
+                self._post(KeptPermitsFound(effect.seq, buckets=None))  # None means unknown, and () means no permits
             elif isinstance(effect, FreeKeptPermits):
                 self._unfreed[effect.holder] = effect
             return False
 
-        self._report.clear("places_unavailable")
+        self._report.clear("permits_unavailable")
         if not isinstance(effect, FindKeptPermits):
             self._unfreed.pop(effect.holder, None)
         for event in events:
@@ -145,7 +145,7 @@ class KeptPermitService:
         if self._store is None:
             try:
                 self._store = self._make_store("a cluster-wide limit")
-            except ImproperlyConfigured:  # without a state store, no task has places
+            except ImproperlyConfigured:  # without a state store, no task has permits
                 return [KeptPermitsFound(effect.seq, buckets=())] if isinstance(effect, FindKeptPermits) else []
 
         self._store.open()

@@ -16,7 +16,7 @@ One thread runs the loop, and one pass through it is a *turn*:
 2. It converts what has arrived into events.
 3. It passes the events to the engine's `handle_events` and carries out the effects.
 4. It lets the consumer commit and claim. If that produces new events, such as claimed messages, it continues with step
-   3, up to `_STEPS_MAX` times.
+   3, up to `_PASSES_MAX` times.
 
 The *head* of a message holds the decoded headers that the node needs, and its *receipt* is the broker's handle for it.
 A job is *plain* if neither its task nor its message uses a special feature (`celeriac._core.engine.plain`), and such
@@ -93,8 +93,8 @@ from celeriac.worker.observers.base import NodeObserver, Observers
 
 log = logging.getLogger("celeriac.worker")
 
-_STEPS_MAX = 64
-"""Maximum engine steps per turn, so that reading from children is not starved."""
+_PASSES_MAX = 64
+"""Maximum passes of the engine per iteration, so that reading from children is not starved."""
 _WAIT_MAX_S = 5.0
 _START_ATTEMPTS_MAX = 3
 _BLOCKED_WARNING_INTERVAL_S = 60.0
@@ -152,7 +152,7 @@ class Node:
         runs_during_pause = not context.config.policy.single_process
         working_pools = tuple(context.state.pools.values()) if runs_during_pause else ()
         self._gathering = Gathering(working_pools)
-        """Decides how long a busy node sleeps before a turn, while the children of `working_pools` go on."""
+        """Decides how long a busy node sleeps before an iteration, while the children of `working_pools` go on."""
         self._gathered = 0
         """The number of frames that the last wait has brought."""
         self._busy_s = 0.0
@@ -177,7 +177,7 @@ class Node:
 
     def status(self) -> NodeStatus | None:
         """Return what the probes need, without waiting for the node's thread, or None if the node is not running."""
-        # A healthy loop begins a turn at least once in `_WAIT_MAX_S`, so any time beyond that means it is blocked.
+        # A healthy loop begins an iteration at least once in `_WAIT_MAX_S`, so any time beyond that means it is blocked.
         overdue_s = self._clock.monotonic() - self._context.iteration_started_at - _WAIT_MAX_S
         if not self._context.is_running:
             return None
@@ -187,8 +187,8 @@ class Node:
         """Run until told to stop, and return the exit code.
 
         Args:
-            drive: Is given an iterator that makes one turn for each item, and must exhaust it, on one thread at a time.
-                Every item is True, so the default, `all`, makes all turns on this thread.
+            drive: Is given an iterator that makes one iteration for each item, and must exhaust it, on one thread at a time.
+                Every item is True, so the default, `all`, makes all iterations on this thread.
         """
         context = self._context
         services = self._services
@@ -240,7 +240,7 @@ class Node:
         mailbox.close()
 
     def _iterations(self) -> Iterator[bool]:
-        """Run the event loop until the engine requests an exit, and yield True after each turn."""
+        """Run the event loop until the engine requests an exit, and yield True after each iteration."""
         events: list[ev.Event] = []
         while True:
             ready = self._wait(has_events=bool(events))
@@ -311,12 +311,12 @@ class Node:
 
     def _process(self, events: list[ev.Event]) -> list[ev.Event]:
         """Let the engine and the consumer take turns while they have work for each other. Return the events left over."""
-        for _ in range(_STEPS_MAX):
+        for _ in range(_PASSES_MAX):
             if events:
                 now = ev.Now(self._clock.monotonic(), self._clock.wall(), self._busy_s)
                 self._apply(handle_events(self._state, events, now))
 
-            # New settlements and requests are due at once. A poll or retry that falls due later waits for the next turn.
+            # New settlements and requests are due at once. A poll or retry that falls due later waits for the next iteration.
             is_consumer_due = self._consumer.due_at <= self._context.iteration_started_at
             if self._context.exit_code is not None or not is_consumer_due:
                 return []
@@ -384,7 +384,7 @@ class Node:
         return request
 
     def _poll_started(self, events: Sequence[ev.Event]) -> list[ev.Event]:
-        """Return the events for what only the slot table shows. `events` are those collected so far in this turn.
+        """Return the events for what only the slot table shows. `events` are those collected so far in this iteration.
 
         Children send no frame when a job starts. A child also holds the successes of short jobs back, to send them
         together, so they can be stuck behind a slow job.
@@ -430,7 +430,7 @@ class Node:
         """Handle what other threads have posted.
 
         A request for a snapshot (a `Future`), `SchemaTooNew` and `SetQueues` end here. A remote command is kept until
-        the end of the turn, and only the revocation that it carries, if any, goes to the engine. Everything else is
+        the end of the iteration, and only the revocation that it carries, if any, goes to the engine. Everything else is
         an event for the engine.
         """
         for event in self._context.mailbox.collect():

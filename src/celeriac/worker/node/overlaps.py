@@ -1,6 +1,6 @@
 """Renewal and removal of the keys that keep the runs of a periodic task from overlapping.
 
-Such a key is a lock in the state store. Its value names the job that owns it, and it expires unless it is renewed. A
+Such a key is a lock in the state store. Its value names the job that has it, and it expires unless it is renewed. A
 *job* is a message that the node has sent to a child, and `seq` is its number.
 
 A child takes the key and gives it back (`celeriac.worker.child.ticks`), but it may be blocked or killed in between.
@@ -28,14 +28,14 @@ _RENEW_S = OVERLAP_LEASE_S / 5
 _JOIN_S = 5.0
 
 
-class _Hold(Struct):
+class _Renewal(Struct):
     """The job for which a key is renewed, and what is known about that key."""
 
     child: int
     seq: int
     due_at: float
     """The monotonic time of the next request."""
-    is_owner: bool = False
+    has_key: bool = False
     """Whether the key belonged to this job at the last renewal. Only the child takes it in the first place."""
     may_have_lapsed: bool = False
     """Whether a renewal has failed while the job owned the key. Only then may the node take a missing key again."""
@@ -48,15 +48,15 @@ class OverlapRenewer:
         self._make_store = make_store
         self._state = state
         self._store: StateBackend | None = None
-        self._holds: dict[tuple[str, bytes], _Hold] = {}
+        self._renewals: dict[tuple[str, bytes], _Renewal] = {}
         """The jobs by the key and the value of their `OverlapLock`. Only the thread uses this."""
-        self._changes: SimpleQueue[tuple[tuple[str, bytes], _Hold] | None] = SimpleQueue()
+        self._changes: SimpleQueue[tuple[tuple[str, bytes], _Renewal] | None] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="overlap-keys", daemon=True)
 
     def add(self, child: int, job: JobFrame) -> None:
         """Keep the key of a job that is sent to a child, if it has one."""
         if (lock := overlap_lock(job)) is not None:
-            self._changes.put((lock, _Hold(child, job.seq, time.monotonic() + _RENEW_S)))
+            self._changes.put((lock, _Renewal(child, job.seq, time.monotonic() + _RENEW_S)))
             if self._thread.ident is None:
                 self._thread.start()
 
@@ -70,38 +70,38 @@ class OverlapRenewer:
         is_closing = False
         while not is_closing:
             with suppress(Empty):
-                change = self._changes.get(timeout=_POLL_S if self._holds else None)
+                change = self._changes.get(timeout=_POLL_S if self._renewals else None)
                 is_closing = change is None
                 if change is not None:
-                    self._holds.update([change])
+                    self._renewals.update([change])
 
             # Take in all new jobs before going through the keys.
             if not is_closing and not self._changes.empty():
                 continue
 
-            for lock, hold in list(self._holds.items()):
-                child = self._state.children.get(hold.child)
-                has_left = is_closing or child is None or hold.seq not in child.in_flight
+            for lock, renewal in list(self._renewals.items()):
+                child = self._state.children.get(renewal.child)
+                has_left = is_closing or child is None or renewal.seq not in child.in_flight
                 try:
                     if has_left:
-                        del self._holds[lock]  # if the store fails now, the lease ends by itself
+                        del self._renewals[lock]  # if the store fails now, the lease ends by itself
                         self._kv().compare_and_set(*lock, None, None)  # deletes the key if this job still owns it
-                    elif time.monotonic() >= hold.due_at:
-                        hold.due_at = time.monotonic() + _RENEW_S
-                        self._renew(*lock, hold)
+                    elif time.monotonic() >= renewal.due_at:
+                        renewal.due_at = time.monotonic() + _RENEW_S
+                        self._renew(*lock, renewal)
                 except (BackendError, ImproperlyConfigured):  # the child and the scheduler report these
-                    hold.may_have_lapsed = hold.is_owner
+                    renewal.may_have_lapsed = renewal.has_key
 
         if self._store is not None:
             self._store.close()
 
-    def _renew(self, key: str, value: bytes, hold: _Hold) -> None:
+    def _renew(self, key: str, value: bytes, renewal: _Renewal) -> None:
         kv = self._kv()
-        is_owner = kv.renew_lease(key, value, OVERLAP_LEASE_S)
-        if not is_owner and hold.may_have_lapsed:
-            is_owner = kv.add_if_absent(key, value, OVERLAP_LEASE_S)
-        hold.is_owner = is_owner
-        hold.may_have_lapsed = False
+        has_key = kv.renew_lease(key, value, OVERLAP_LEASE_S)
+        if not has_key and renewal.may_have_lapsed:
+            has_key = kv.add_if_absent(key, value, OVERLAP_LEASE_S)
+        renewal.has_key = has_key
+        renewal.may_have_lapsed = False
 
     def _kv(self) -> AtomicKvStore:
         if self._store is None:

@@ -6,13 +6,13 @@ job with such limits, it requests a *permit*. `PermitService` makes these reques
 - A *bucket* is the stored state of one limit or, if the limit applies to each key (such as a tenant), of one key. Keys
   are stored as hashes, called *digests*. A permit is taken from all buckets of the job, or from none.
 - A *turn* is the right to one start under a rate limit. It is *rare* if the next one is seconds away or more. An unused
-  rare turn is given back.
+  rare token is given back.
 - A *place* is the right to one run under a concurrency limit, and is released when the run ends.
-- A *reserve* consists of places beyond those for the node's idle slots, with which it can prefetch short jobs.
+- A *reserve* consists of permits beyond those for the node's idle slots, with which it can prefetch short jobs.
 - An *override* is a change that an operator has made to a limit.
 
-A node's places count only while it renews a lease in the state store, which is separate from the leases of its
-messages. The places of a killed node therefore come back when that lease ends.
+A node's permits count only while it renews a lease in the state store, which is separate from the leases of its
+messages. The permits of a killed node therefore come back when that lease ends.
 
 `_core/limits/buckets.py` decides what a bucket allows, and `_core/limits/table.py` stores it.
 """
@@ -51,11 +51,11 @@ _SWAPS_MAX = 16
 """Attempts at a compare-and-set. If all lose to other nodes, the request is refused and the engine asks again."""
 _AHEAD_MIN_S = 0.02
 _AHEAD_MAX_S = 1.0
-"""Bounds on how long before it is due a turn is granted. That time grows with the time that a request takes."""
+"""Bounds on how long before it is due a token is granted. That time grows with the time that a request takes."""
 _CATCH_UP_S = 0.05
-"""A turn that is taken at most this late does not postpone the next one, so that latency does not lower the rate."""
+"""A token that is taken at most this late does not postpone the next one, so that latency does not lower the rate."""
 _WATCH_S = 1.0
-"""How often a node looks for changed overrides while it waits for a distant turn."""
+"""How often a node looks for changed overrides while it waits for a distant token."""
 _ANNOUNCE_S = 1.0
 """How often at most a node writes which keys it has used. Operators need that list, which the store cannot produce."""
 _GATHER_S = 0.1
@@ -76,20 +76,20 @@ class PermitStore:
         self._clock = clock
         self._node = new_id()
 
-        self._places: Counter[str] = Counter()
-        """The number of places that this node holds, by bucket."""
+        self._permit_counts: Counter[str] = Counter()
+        """The number of permits that this node holds, by bucket."""
         self._unwritten: set[str] = set()
-        """The buckets for which the store may have another count than `_places`."""
+        """The buckets for which the store may have another count than `_permit_counts`."""
         self._gather_until: dict[str, float] = {}
         """For each bucket that has just granted a reserve, the monotonic time until which `flush` does not write it."""
 
         self._checked_buckets: set[str] = set()
-        """The buckets that need no search for dead nodes before `_recheck_at`, unless their places are short."""
+        """The buckets that need no search for dead nodes before `_recheck_at`, unless their permits are short."""
         self._recheck_at = -inf
         self._renew_at = -inf
         """The monotonic time at which this node's lease is renewed next, or -inf if it has never had one."""
         self._grace_until = -inf
-        """The monotonic time until which, after an outage, a node without a lease keeps its places."""
+        """The monotonic time until which, after an outage, a node without a lease keeps its permits."""
 
         self._asked_at = -inf
         """The monotonic time at which the current attempt at a request began."""
@@ -139,7 +139,7 @@ class PermitStore:
         """Make one attempt at a request: read its buckets, decide, and write them back by compare-and-set.
 
         Return the answer, or None if another node has changed a bucket meanwhile. A bucket has three versions here:
-        `stored` as it was read, `before` with the places corrected by `_current_bucket`, and `decision.records` after
+        `stored` as it was read, `before` with the permits corrected by `_current_bucket`, and `decision.records` after
         the grant.
         """
         stored = self._table.read_buckets(
@@ -161,7 +161,7 @@ class PermitStore:
             costs={bucket.limit.name: bucket.costs for bucket in bucket_requests if bucket.costs},
         )
 
-        # The reserve is granted only from the places that every bucket can spare beyond the requested count.
+        # The reserve is granted only from the permits that every bucket can spare beyond the requested count.
         spare = min(rules.spare_permits(limit, record, asker.now) for limit, record in zip(limits, before, strict=True))
         reserve = int(max(0, min(request.reserve, spare - request.count)))
         decision = rules.decide(
@@ -172,7 +172,7 @@ class PermitStore:
             [bucket_request.waited_s for bucket_request in bucket_requests],
         )
 
-        self._unwritten.update(bucket.id for bucket in stored)  # `flush` corrects the places after a partial write
+        self._unwritten.update(bucket.id for bucket in stored)  # `flush` corrects the permits after a partial write
         if not self._table.write_buckets(stored, before, decision.records):
             return None
 
@@ -181,7 +181,7 @@ class PermitStore:
             stored, bucket_requests, decision.records, decision.refusals, strict=True
         ):
             if bucket.limit.concurrency_max and decision.starts:
-                self._places[bucket.id] += len(decision.starts)
+                self._permit_counts[bucket.id] += len(decision.starts)
             self._unwritten.discard(bucket.id)
             if reserve:
                 self._gather_until[bucket.id] = self._clock.monotonic() + _GATHER_S
@@ -204,18 +204,18 @@ class PermitStore:
         return PermitsAnswered(request.limiter, tuple(answers), decision.starts, rare_tokens)
 
     def _current_bucket(self, bucket: StoredBucket, request: RequestPermits) -> StoredBucket:
-        """Return a bucket with this node's places as they are now and, if places are short, without dead nodes.
+        """Return a bucket with this node's permits as they are now and, if permits are short, without dead nodes.
 
-        A durable task can keep places between two of its runs. It is then listed in `running` as a node is, and has a
-        lease of its own. If the leases are read, `kept` has the places of such tasks.
+        A durable task can keep permits between two of its runs. It is then listed in `running` as a node is, and has a
+        lease of its own. If the leases are read, `kept` has the permits of such tasks.
         """
-        record = rules.with_permits(bucket.record, self._node, self._places[bucket.id])
+        record = rules.with_permits(bucket.record, self._node, self._permit_counts[bucket.id])
         other_nodes = record.running.keys() - {self._node}
         is_short = rules.free_permits(bucket.limit, record) < request.count + len(record.waiters)
 
         if other_nodes and (is_short or self._should_check_nodes(bucket.id, request)):
             live = self._table.live_nodes(other_nodes)
-            bucket = replace(bucket, kept=tuple(places for places in live.values() if places is not None))
+            bucket = replace(bucket, kept=tuple(kept for kept in live.values() if kept is not None))
             dead = other_nodes - live.keys()
             if self._leases_may_end():
                 for node in dead:
@@ -223,9 +223,9 @@ class PermitStore:
         return replace(bucket, record=record)
 
     def _should_check_nodes(self, bucket: str, request: RequestPermits) -> bool:
-        """Return whether to look for dead nodes although places are free.
+        """Return whether to look for dead nodes although permits are free.
 
-        The places of a dead node could otherwise prevent a reserve for ever. Each bucket is checked once in `lease_s`,
+        The permits of a dead node could otherwise prevent a reserve for ever. Each bucket is checked once in `lease_s`,
         so this also notes the bucket as checked.
         """
         if not request.reserve:
@@ -239,28 +239,28 @@ class PermitStore:
         return is_due
 
     def release(self, release: ReleasePermits) -> None:
-        """Give places back. The store learns of it with the next `request` for that bucket, or with `flush`."""
-        self._places[release.bucket] -= release.count
-        if not self._places[release.bucket]:
-            del self._places[release.bucket]
+        """Give permits back. The store learns of it with the next `request` for that bucket, or with `flush`."""
+        self._permit_counts[release.bucket] -= release.count
+        if not self._permit_counts[release.bucket]:
+            del self._permit_counts[release.bucket]
         self._unwritten.add(release.bucket)
 
     def return_tokens(self, effect: ReturnTokens) -> None:
-        """Give unused turns back. All nodes that wait for them, including this one, learn of it through `read_changes`."""
+        """Give unused tokens back. All nodes that wait for them, including this one, learn of it through `read_changes`."""
         for turn in effect.turns:
             change = partial(rules.without_token, turn=turn)
             self._table.adjust_bucket(turn.limit, turn.digest, change, self._clock.wall())
 
     def flush(self) -> float | None:
         """Renew the lease if that is due and write what has changed. Return the seconds until the next call, if any."""
-        if self._places:
+        if self._permit_counts:
             self._renew()
 
         now = self._clock.monotonic()
         self._gather_until = {name: until for name, until in self._gather_until.items() if until > now}
         for name in self._unwritten.difference(self._gather_until):
             # The count is absolute, so a write with an unknown outcome can be repeated.
-            if self._table.change_bucket(name, partial(rules.with_permits, node=self._node, count=self._places[name])):
+            if self._table.change_bucket(name, partial(rules.with_permits, node=self._node, count=self._permit_counts[name])):
                 self._unwritten.discard(name)
 
         now = self._clock.monotonic()
@@ -270,7 +270,7 @@ class PermitStore:
                 self._table.add_recent_keys(name, self._used_keys.pop(name))
 
         write_at = min((self._gather_until.get(name, now) for name in self._unwritten), default=inf)
-        renew_at = self._renew_at if self._places else inf
+        renew_at = self._renew_at if self._permit_counts else inf
         announce_at = self._announce_at if self._used_keys else inf
         watch_at = now + _WATCH_S if self.is_watching else inf
         due_at = min(write_at, renew_at, announce_at, watch_at)
@@ -293,7 +293,7 @@ class PermitStore:
         return OverridesChanged(frozenset(bucket_id(name, digest) for name, digest in changes.latest[-missed:]))
 
     def close(self) -> None:
-        """Give back all places."""
+        """Give back all permits."""
         if self._renew_at > -inf:
             self._table.end_lease(self._node)
 
@@ -308,7 +308,7 @@ class PermitStore:
             return
         if not self._table.renew_lease(self._node, self._lease_s):
             # The lease has ended or the store has lost its data, so other nodes may have removed this node's counts.
-            self._unwritten.update(self._places)
+            self._unwritten.update(self._permit_counts)
         self._renew_at = now + self._lease_s / _RENEWALS_PER_LEASE
 
     def _leases_may_end(self) -> bool:
@@ -326,7 +326,7 @@ class PermitStore:
 
 
 def _rare_tokens(requests: Sequence[BucketRequest], records: Sequence[BucketRecord]) -> tuple[RateToken, ...]:
-    """Return the granted turns after which a bucket allows no start for long. `records` are those after the grant."""
+    """Return the granted tokens after which a bucket allows no start for long. `records` are those after the grant."""
     return tuple(
         RateToken(request.limit, request.key.digest, record.last_at, record.cost)
         for request, record in zip(requests, records, strict=True)
@@ -355,7 +355,7 @@ class PermitService:
         make_store: Returns a new, unopened state store. It is called on the first request.
         post: Passes an event to the node. It is called on the thread.
         is_stopping: Returns whether the node's shutdown has begun. Such a node starts no job, and may exit before it
-            reads an answer, so it must not be left with a turn.
+            reads an answer, so it must not be left with a token.
     """
 
     def __init__(
@@ -447,7 +447,7 @@ class PermitService:
             self._request(effect)
 
     def _return_tokens(self, effect: ReturnTokens) -> None:
-        assert self._permits is not None, "a turn was returned that was never granted"
+        assert self._permits is not None, "a token was returned that was never granted"
         try:
             with best_effort_writes():
                 self._permits.return_tokens(effect)
@@ -467,7 +467,7 @@ class PermitService:
             self._note_failure(exc)
             answer = refusal(effect, self._clock.wall() + _RETRY_S)
 
-        # A node that is stopping may exit before it reads the answer, so it must not be left with a turn.
+        # A node that is stopping may exit before it reads the answer, so it must not be left with a token.
         if answer.rare_tokens and self._is_stopping():
             self._return_tokens(ReturnTokens(answer.rare_tokens))
             answer = replace(answer, rare_tokens=())

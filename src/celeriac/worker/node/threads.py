@@ -100,7 +100,7 @@ class LeaseOwner(Struct, frozen=True):
     receipts: Callable[[], Sequence[Receipt]]
     """Returns the receipts, which are the broker's handles, of the messages that the node has claimed."""
     iteration_started_at: Callable[[], float]
-    """Returns the monotonic time at which the event loop last began a turn."""
+    """Returns the monotonic time at which the event loop last began an iteration."""
     unpark: Callable[[], int]
     """Requeues the parked messages whose task this worker has, and returns their number."""
     give_up: Callable[[], object]
@@ -184,8 +184,8 @@ class LeaseRenewer(threading.Thread):
         self._stopping.set()
 
     def _renew(self) -> bool:
-        turn_s = self._clock.monotonic() - self._node.iteration_started_at()
-        if turn_s > max(_STALL_S, 5 * self._lease_s):
+        iteration_s = self._clock.monotonic() - self._node.iteration_started_at()
+        if iteration_s > max(_STALL_S, 5 * self._lease_s):
             self._report(
                 "node_stalled", "the node's main thread is stuck; ending the node so that its tasks are redelivered"
             )

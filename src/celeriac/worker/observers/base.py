@@ -113,7 +113,7 @@ class NodeObserver:
         """A call has ended without running. `task` is a registered name or `UNREGISTERED`."""
 
     def on_settled(self, item: SettleItem, delivery: Delivery | None) -> None:
-        """A message is about to be acknowledged, released or made a dead letter, as `item.verdict` says."""
+        """A message is about to be acknowledged, requeued or made a dead letter, as `item.verdict` says."""
 
     def on_killed(self, job: InFlightJob, pid: int, at: float | None, log: bytes) -> None:
         """A run has ended with its process, with its monotonic start and its `LogTail.data`. Its state follows."""

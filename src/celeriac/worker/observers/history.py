@@ -100,14 +100,14 @@ class HistoryRecorder(NodeObserver):
         """The runs that are ready to be written."""
         self._linked: deque[tuple[TaskRun, Head, Message | None, Sequence[Message]]] = deque(maxlen=_WAITING_MAX)
         """Runs whose workflow the thread has to read, with their message and the messages that they sent."""
-        self._held: dict[str, tuple[float, Head, Message]] = {}
+        self._received: dict[str, tuple[float, Head, Message]] = {}
         """By id, the received tasks that may be in a workflow and have not ended, each with its time of arrival.
 
         Each gets a step event at the next write. Otherwise a workflow would not be listed until its first step ended.
         """
         self._events: deque[StepEvent] = deque(maxlen=_WAITING_MAX)
         self._positions = KnownPositions()
-        """The places of recent runs, from which those of their neighbours follow without decoding a message."""
+        """The positions of recent runs, from which those of their neighbours follow without decoding a message."""
         self._has_unmerged = False
         """Whether the store may have step events that are not yet merged into their workflows."""
 
@@ -130,7 +130,7 @@ class HistoryRecorder(NodeObserver):
     def on_received(self, delivery: Delivery, head: Head | None) -> None:
         """Remember a task of a workflow until it ends or the next write."""
         if head is not None and (head.linked or head.group):
-            self._held[head.id] = (time.time(), head, delivery.message)
+            self._received[head.id] = (time.time(), head, delivery.message)
 
     def on_started(self, job: InFlightJob, pid: int | None, at: float) -> None:
         """Remember the start and the process of a run."""
@@ -179,7 +179,7 @@ class HistoryRecorder(NodeObserver):
         # A message that returns without a delay gets no step event from this node, because another worker may finish
         # the whole workflow before the next write here.
         if not verdict.after_s:
-            self._held.pop(delivery.message.id, None)
+            self._received.pop(delivery.message.id, None)
 
         if verdict.interruption and item.ended is None:
             with suppress(CeleriacError):  # it was decoded before its run
@@ -257,7 +257,7 @@ class HistoryRecorder(NodeObserver):
     def _queue(self, run: TaskRun, head: Head, message: Message | None, sent: Sequence[Message]) -> None:
         """Leave a run to the history thread, with its messages if it may be part of a workflow."""
         if head.linked or head.group:
-            self._held.pop(head.id, None)
+            self._received.pop(head.id, None)
         # A message that is not JSON always looks linked, so a successful one needs another sign of a workflow: it has
         # a parent, has sent messages, or is in a group. The last step of a workflow has no links, and is recognized by
         # its id, which is derived from the workflow's.
@@ -289,14 +289,14 @@ class HistoryRecorder(NodeObserver):
             self._store.close()
 
     def _read_workflows(self) -> None:
-        """Find the places in their workflows of the tasks in `_held` and the runs in `_linked`, and queue their events.
+        """Find the positions in their workflows of the tasks in `_received` and the runs in `_linked`, and queue their events.
 
-        That needs the decoded message, unless a successful run has a place that `_positions` already knows.
+        That needs the decoded message, unless a successful run has a position that `_positions` already knows.
         """
-        for task_id in list(self._held):
-            held = self._held.pop(task_id, None)
-            if held is not None:
-                at, head, unacked_message = held
+        for task_id in list(self._received):
+            received = self._received.pop(task_id, None)
+            if received is not None:
+                at, head, unacked_message = received
                 if position := workflow_position_of(head, self._decode(unacked_message)):
                     self._events.append(StepEvent(at, head.id, head.shadow or head.task, RECEIVED, position))
 

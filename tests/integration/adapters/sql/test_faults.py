@@ -104,7 +104,7 @@ def test_erasing_an_audit_removes_its_dead_letters_from_the_counts(url, opened):
 
 
 @pytest.mark.never_rerun
-def test_a_claim_whose_reply_was_lost_is_released(url, opened):
+def test_a_claim_whose_reply_was_lost_is_requeued(url, opened):
     broker = opened(url)
     broker.publish([message("known"), message("lost")])
     (known,) = broker.take(["q"], 1, 0)

@@ -15,7 +15,7 @@ from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sqlite.connection import SqliteConnection
-from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep
+from celeriac.adapters.sqlite.schema import MIGRATIONS, SqliteMigration
 from celeriac.cli.program import run
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, BrokerUnavailable, ImproperlyConfigured
 from support.databases import clean_url, variants, working
@@ -71,7 +71,7 @@ def add_a_column_to_every_table(conn):
 
 def upgrade_as_a_newer_release(url, component, is_compatible):
     if url.startswith("sqlite"):
-        step = MigrationStep(add_a_column_to_every_table, is_compatible)
+        step = SqliteMigration(add_a_column_to_every_table, is_compatible)
         with closing(SqliteConnection(url.removeprefix("sqlite:///"), WAIT_S, False, (*MIGRATIONS, step))) as file:
             file.read(lambda _: None)
     else:

@@ -334,7 +334,7 @@ def test_a_keyboard_interrupt_anywhere_in_a_publish_leaves_no_lock_behind(
     assert [view.message.id for view in broker.admin.peek("q", 999)].count("later") == places + 1
 
 
-def test_a_delayed_release_is_promoted_in_time_for_a_waiting_take(broker: SqliteBroker) -> None:
+def test_a_delayed_requeue_is_promoted_in_time_for_a_waiting_take(broker: SqliteBroker) -> None:
     broker.publish([message("a")])
     (one,) = broker.take(["q"], 1, 0)
     from celeriac._core.model.message import Requeue

@@ -42,7 +42,7 @@ class Store:
 
 @pytest.fixture
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store]:
-    monkeypatch.setattr(results, "_STEP", 3)
+    monkeypatch.setattr(results, "_PAGE_ROWS", 3)
     # Each sweep is a single step.
     monkeypatch.setattr(results, "_SCAN_FOR_S", 0.0)
     store = Store(tmp_path / "x.db", monkeypatch)

@@ -13,7 +13,7 @@ import pytest
 from celeriac.adapters import sqlite
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.sqlite.connection import SqliteConnection
-from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep
+from celeriac.adapters.sqlite.schema import MIGRATIONS, SqliteMigration
 
 
 def _add_colour(conn: sqlite3.Connection) -> None:
@@ -25,11 +25,11 @@ def _add_and_break(conn: sqlite3.Connection) -> None:
     raise RuntimeError("power gone")
 
 
-add_colour = MigrationStep(_add_colour, is_compatible=False)
-add_and_break = MigrationStep(_add_and_break, is_compatible=False)
+add_colour = SqliteMigration(_add_colour, is_compatible=False)
+add_and_break = SqliteMigration(_add_and_break, is_compatible=False)
 
 
-def versions(path: Path, migrations: tuple[MigrationStep, ...]) -> str:
+def versions(path: Path, migrations: tuple[SqliteMigration, ...]) -> str:
     link = SqliteConnection(str(path), 5.0, durable=False, migrations=migrations)
     try:
         return str(link.read(lambda conn: conn.execute("select value from meta where name='schema'").fetchone()[0]))
@@ -59,7 +59,7 @@ def test_a_newer_file_is_refused_with_both_versions(tmp_path: Path) -> None:
 
 
 def test_a_file_can_be_used_back_to_its_last_incompatible_migration(tmp_path: Path) -> None:
-    path, harmless = tmp_path / "x.db", MigrationStep(lambda _: None, is_compatible=True)
+    path, harmless = tmp_path / "x.db", SqliteMigration(lambda _: None, is_compatible=True)
     newest = versions(path, (*MIGRATIONS, add_colour, harmless, harmless))
     assert versions(path, (*MIGRATIONS, add_colour)) == newest
     with pytest.raises(StoreMisconfigured, match="newer release"):
@@ -98,7 +98,7 @@ def test_an_upgrade_that_many_connections_start_at_once_is_applied_once(tmp_path
     path = tmp_path / "x.db"
     versions(path, MIGRATIONS)
     applied: list[None] = []
-    upgrade = MigrationStep(lambda _: applied.append(None), is_compatible=False)
+    upgrade = SqliteMigration(lambda _: applied.append(None), is_compatible=False)
     with ThreadPoolExecutor(8) as pool:
         seen = list(pool.map(lambda _: versions(path, (*MIGRATIONS, upgrade)), range(8)))
     assert seen == [str(len(MIGRATIONS) + 1)] * 8

@@ -36,7 +36,7 @@ class Raising(Step):
 
 
 @pytest.mark.parametrize("terminate", [False, True])
-def test_a_step_starts_and_stops_the_object_that_it_creates_once(terminate):
+def test_a_bootstep_starts_and_stops_the_object_that_it_creates_once(terminate):
     parent = SimpleNamespace(steps=[], calls=[])
     blueprint = Blueprint([Cache]).apply(parent)
     blueprint.start(parent)
@@ -51,11 +51,11 @@ def test_a_step_starts_and_stops_the_object_that_it_creates_once(terminate):
         (Hen, r"wait for each other: (Hen -> Egg -> Hen|Egg -> Hen -> Egg); remove one from `requires`"),
         ("nowhere:Step", "'nowhere:Step' cannot be imported"),
         ("celery.worker.components:Timmer", "cannot be imported"),
-        (Service, "is not a step; give a subclass of bootsteps.Step"),
+        (Service, "is not a bootstep; give a subclass of bootsteps.Step"),
         (Raising, r"Raising raised KeyError\('region'\) in __init__"),
     ],
 )
-def test_a_worker_refuses_an_invalid_step(step, said):
+def test_a_worker_refuses_an_invalid_bootstep(step, said):
     with Celeriac(broker="memory://steps", set_as_current=False) as app:
         app.steps["consumer"].add(step)
         with pytest.raises(ImproperlyConfigured, match=said), start_worker(app):

@@ -74,7 +74,7 @@ def test_notifications_beyond_the_limit_are_dropped_with_one_warning(hub, caplog
     assert caplog.text.count("user code cannot keep up") == 1
 
 
-def test_a_step_that_requires_gossip_is_notified_of_other_workers(app):
+def test_a_bootstep_that_requires_gossip_is_notified_of_other_workers(app):
     joined = []
 
     class Neighbours(StartStopStep):
@@ -89,7 +89,7 @@ def test_a_step_that_requires_gossip_is_notified_of_other_workers(app):
     assert joined == ["other@box"]
 
 
-def test_a_step_reads_the_pool_and_stops_the_worker(app):
+def test_a_bootstep_reads_the_pool_and_stops_the_worker(app):
     seen = []
 
     class Once(StartStopStep):
