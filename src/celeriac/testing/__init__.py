@@ -4,8 +4,8 @@
 test process, and `TestApp` is an app with a private in-memory broker. None of them needs pytest. The fixtures that
 provide them are declared in `src/celeriac_pytest/`, so that starting pytest does not import Celeriac.
 
-With a pool of processes, `start_worker` runs the worker in a fork (`forked_worker.py`), and `signal_relay.py` brings the
-task signals of its node back to the test.
+With a pool of processes, `start_worker` runs the worker in a fork (`forked_worker.py`), and `signal_relay.py` brings
+the task signals of its node back to the test.
 
 Authors of adapters use the suites in `celeriac_conformance`, and the faulty network of `celeriac_conformance.proxy`.
 

@@ -1,9 +1,9 @@
 """Django's transactions in a sandbox, for an app whose broker is ``django://``.
 
 That broker stores a message in the caller's transaction. A sandbox stores it in memory, so it keeps the message back
-until the ``atomic()`` block has ended, and so it does with revocations and changes of schedules. Django has no hook for a
-rollback, or for a commit inside a `TestCase`, so the methods of `Atomic` and those for savepoints are wrapped while the
-sandbox is open.
+until the ``atomic()`` block has ended, and so it does with revocations and changes of schedules. Django has no hook for
+a rollback, or for a commit inside a `TestCase`, so the methods of `Atomic` and those for savepoints are wrapped while
+the sandbox is open.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ T = TypeVar("T")
 class _Block:
     """An open ``atomic()`` block, and the messages and changes that wait for its commit.
 
-    A *change* is a revocation or a change of a schedule. `depth` counts all open blocks of the connection, including
+    The changes are revocations and changes of schedules. `depth` counts all open blocks of the connection, including
     those of a `TestCase`. Only a block at depth 1 is therefore really committed when it ends.
     """
 

@@ -1,15 +1,14 @@
 """The sandbox's worker: a node and its children on one thread, advanced one iteration at a time.
 
 Messages go through the production code for taking, deciding (`celeriac._core.engine`), executing
-(`celeriac.worker.child.execute`) and committing. Only processes, sockets and waiting are simulated: a child is a slot on the
-caller's thread, and its death is an exception.
+(`celeriac.worker.child.execute`) and committing. Only processes, sockets and waiting are simulated: a child is a slot
+on the caller's thread, and its death is an exception.
 
 The sandbox calls `SandboxNode.iterate` repeatedly. As in a real node, what has happened is passed to the engine as
-*events* (`ev`), and the engine answers with *effects* (`fx`) for the node to carry out. A *job* is a message that the
-engine has given to a child, and `seq` is the job's number.
+events (`ev`), and the engine answers with effects (`fx`) for the node to carry out. `seq` is a job's number.
 
-A job runs inside `iterate`. If its task waits for the result of another task, the wait calls `iterate` again, and another
-child runs that task further down the same stack. Several children can therefore be running at once.
+A job runs inside `iterate`. If its task waits for the result of another task, the wait calls `iterate` again, and
+another child runs that task further down the same stack. Several children can therefore be running at once.
 """
 
 from __future__ import annotations
@@ -345,8 +344,8 @@ class SandboxNode:
     def _started_events(self) -> list[ev.Event]:
         """Return a `JobStarted` for each running job whose start the engine has not been told yet.
 
-        A job usually ends within one iteration, and the engine then learns only of its end. Its start is reported when the
-        engine has to act while the job runs: at a timer, at a revocation, or when the job waits for another task.
+        A job usually ends within one iteration, and the engine then learns only of its end. Its start is reported when
+        the engine has to act while the job runs: at a timer, at a revocation, or when the job waits for another task.
         """
         seen: list[ev.Event] = []
         for child in self._children.values():
@@ -598,8 +597,8 @@ class SandboxNode:
     def _settle(self, effect: fx.Settle) -> None:
         """Commit the settlements of an effect, unless the node crashes first.
 
-        A *receipt* identifies one claim of a message. Afterwards the engine is told of the receipts for which it has
-        asked to have the commit confirmed, and of the *stale* ones, whose claim was no longer valid.
+        Afterwards the engine is told of the receipts for which it has asked to have the commit confirmed, and of the
+        stale ones, whose claim was no longer valid.
         """
         settlements: list[Settlement] = []
         confirm: list[Receipt] = []
@@ -613,7 +612,9 @@ class SandboxNode:
             settlements.append(Settlement(item.receipt, item.verdict, records, item.follow_ups))
 
         messages = [
-            self._unacked.pop(one.receipt) for one in settlements if one.receipt is not None and one.receipt in self._unacked
+            self._unacked.pop(one.receipt)
+            for one in settlements
+            if one.receipt is not None and one.receipt in self._unacked
         ]
         if self._dies("before_commit", messages):
             return

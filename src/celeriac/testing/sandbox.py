@@ -1,8 +1,8 @@
 """`Sandbox`: run an app's tasks inside a test, with the production engine, an in-memory store and a virtual clock.
 
 While it is open, a sandbox replaces the app's connections and clock with its own. Its worker is a `SandboxNode`, which
-has no thread and does nothing until `Sandbox._iterate` lets it perform one action, such as claiming a message or running a
-task. `drain`, `advance` and every wait for a result are loops around `_iterate`.
+has no thread and does nothing until `Sandbox._iterate` lets it perform one action, such as claiming a message or
+running a task. `drain`, `advance` and every wait for a result are loops around `_iterate`.
 
 A running task may wait for a result too, so these loops can nest. They may also be entered from several threads, and
 `Sandbox._call_exclusively` lets only one thread at a time run the node.
@@ -114,11 +114,12 @@ class Sandbox:
     """Runs the tasks of an app inside a test: ``with Sandbox(app) as sandbox:``.
 
     Inside the block, all messages of the app stay in memory, regardless of its settings and the environment, and any
-    other app that uses its broker gets a RuntimeError. Tasks run only on request: `drain` runs the ready tasks, `advance`
-    moves the clock, and `result.get()` runs tasks until the result is available. With the broker ``django://``, a task
-    that is sent inside ``atomic()`` arrives when that block commits, and never after a rollback. The same holds for
-    revocations and changes of schedules, and with every broker for `delay_on_commit`. In a Django test, tasks use the
-    test's database connections. A task that is sent with a SQLAlchemy `transaction` arrives when that commits.
+    other app that uses its broker gets a RuntimeError. Tasks run only on request: `drain` runs the ready tasks,
+    `advance` moves the clock, and `result.get()` runs tasks until the result is available. With the broker
+    ``django://``, a task that is sent inside ``atomic()`` arrives when that block commits, and never after a rollback.
+    The same holds for revocations and changes of schedules, and with every broker for `delay_on_commit`. In a Django
+    test, tasks use the test's database connections. A task that is sent with a SQLAlchemy `transaction` arrives when
+    that commits.
 
     In an async test, `adrain`, `aadvance` and ``await result`` run coroutine tasks on the test's own event loop.
     ``async with`` waits at its end until their preloads have been left.

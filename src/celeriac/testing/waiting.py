@@ -1,7 +1,7 @@
 """Waiting for results in a sandbox. A wait runs the pending tasks instead of blocking.
 
 A call of ``result.get()`` goes through the app's result consumer to the result backend, and the sandbox replaces both.
-Where a real backend would block, `SandboxBackend` calls the *driver*, which is the sandbox, to run tasks and advance
+Where a real backend would block, `SandboxBackend` calls its `driver`, which is the sandbox, to run tasks and advance
 the clock. The driver has to know whether the wait has a timeout, but only the consumer is told that. The consumer
 therefore passes it on as a `WaitMode` in a context variable.
 """

@@ -1,10 +1,23 @@
 """The processes of a worker, with their threads and signal handling, remote control handlers, events and failure mail.
 
 A task may block or crash its process, and that must neither lose a message nor stop the other tasks. A worker therefore
-has three kinds of process. The *children* run tasks, the *node* talks to the broker, and the *supervisor* starts both.
+has three kinds of process. The children run tasks, the node talks to the broker, and the supervisor starts both.
 This package does the I/O of those processes; the decisions are made in `_core/engine/`.
 
 Read `start.py` first, which imports the app's tasks and chooses the processes of a worker, and then `node/loop.py`.
+
+Terms
+-----
+
+- An *iteration* is one round of the node's loop. Its other threads reach the loop through the *node mailbox*, a queue.
+- The *head* of a message holds the decoded headers that the node needs. `seq` is the number of a job.
+- The *spawner* is the object that a node asks to start and to signal children. It normally passes these requests to the
+  supervisor.
+- A child that is a thread cannot be killed. If its task ignores an interrupt, it becomes an *abandoned child*: the node
+  is told that it has exited, although the task goes on.
+- An *interrupt* is the exception that stands for a time limit, a termination or a shutdown.
+- A *warm* shutdown lets running tasks finish. A *cold* one interrupts them, at once or after a short wait.
+- In a *sweep*, a node lets the broker requeue the messages of dead nodes.
 
 The three kinds of process
 --------------------------
@@ -25,8 +38,9 @@ the broker or the state store.
 Further threads of the node
 ---------------------------
 
-User code must not be able to stop the node's loop. Bootsteps, custom commands and the node's signals therefore run on
-one separate thread (`bootsteps/`), which the loop never waits for (ADR 19).
+A *bootstep* is Celery's way for an application to add a component of its own to a worker. Such user code must not be
+able to stop the node's loop. Bootsteps, custom commands and the node's signals therefore run on one separate thread
+(`bootsteps/`), which the loop never waits for (ADR 19).
 
 Two optional threads resize the pool (`autoscale.py`) and watch the source files (`autoreload.py`). With
 ``--http-port``, further threads serve the probes and the metrics (`probes.py`). In a worker with several pools, one
@@ -47,7 +61,8 @@ With these pools, the main process therefore runs the tasks itself (`main_proces
 which presents it to the node as a child (`main_child.py`).
 
 A task can then crash the main process. On the command line, that process therefore has a parent, the *launcher*
-(`launcher.py`), which starts it again.
+(`launcher.py`), which starts it again. The launcher and each new main process reach the supervisor through one
+inherited socket, the *rendezvous*.
 
 The *green* pools, gevent and eventlet, need a patched standard library, but the supervisor and the node need real
 threads. Only the process that runs a green pool is therefore patched (`_core/runtime/patching.py`, ADR 20).

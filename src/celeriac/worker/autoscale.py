@@ -1,9 +1,9 @@
 """Resizing of a worker's default pool, by remote control or by an autoscaler.
 
-The autoscaler may be the user's code, so it has a thread of its own in the node. It reads the engine's state and changes
-it only by posting events.
+The autoscaler may be the user's code, so it has a thread of its own in the node. It reads the engine's state and
+changes it only by posting events.
 
-A prefork pool is resized by changing its number of children. A *shared* pool, such as threads or asyncio, runs all its
+A prefork pool is resized by changing its number of children. A shared pool, such as threads or asyncio, runs all its
 tasks in one child, and is resized by changing that child's number of slots.
 """
 
@@ -102,7 +102,9 @@ class PoolSize:
             # More slots do not raise a worker's own rate limit, whatever other workers are doing.
             this_worker = WorkerRecord(name="", queues=tuple(queues), seen_at=0.0)
             try:
-                return claimed + self._counter.count_ready(queues, max(_READY_MAX, 2 * self.num_processes), [this_worker])
+                return claimed + self._counter.count_ready(
+                    queues, max(_READY_MAX, 2 * self.num_processes), [this_worker]
+                )
             except CeleriacError:
                 return claimed  # the node logs the outage, and more slots would get no work
 

@@ -1,10 +1,10 @@
 """A worker that runs inside another process, such as a test. It uses the ordinary node, with threads as children.
 
-The node starts and signals its children through a *spawner*, which normally passes the requests to the supervisor. Here
-`ThreadSpawner` starts a thread for each child instead, and turns each signal into an exception in that thread.
+The node's spawner is a `ThreadSpawner`, which starts a thread for each child instead of asking a supervisor, and turns
+each signal into an exception in that thread.
 
 Each child runs one task at a time. A time limit raises an exception in the task. A thread cannot be killed, so if the
-task keeps running, its thread is *abandoned*: the node is told that the child has exited, and the thread runs on.
+task keeps running, the child is abandoned and its thread runs on.
 """
 
 from __future__ import annotations

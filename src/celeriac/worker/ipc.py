@@ -1,12 +1,10 @@
 """Messages between the processes of a worker that are not about single tasks.
 
-Each message is a msgpack value on a stream socket, and may carry descriptors. The supervisor
-starts, signals and reaps processes, and the node schedules the work. The *slot table* is the shared memory in which
-children note their running tasks, in one *record* for each slot.
+Each message is a msgpack value on a stream socket, and may carry descriptors. The supervisor starts, signals and reaps
+processes, and the node schedules the work.
 
 With the solo, threads, gevent and eventlet pools, the main process runs the tasks, and talks to the supervisor too. It
-may have a parent, the *launcher*, which starts it again after a crash (`celeriac.worker.launcher`). The launcher and
-each new main process reach the supervisor through one inherited socket, the *rendezvous*.
+reaches the supervisor through the rendezvous, and so does its launcher (`celeriac.worker.launcher`), if it has one.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ main process when the supervisor asks for one. The processes are forked in this 
     launcher --> main process (imports the app, runs tasks) --> supervisor --> node
 
 The supervisor and the node stay when the main process is replaced. The new main process finds the supervisor through
-the *rendezvous*: a socket that it inherits, and whose descriptor it reads from an environment variable.
+the rendezvous, whose descriptor it reads from an environment variable.
 """
 
 from __future__ import annotations

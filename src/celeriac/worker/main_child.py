@@ -4,12 +4,12 @@ With the solo, threads, gevent and eventlet pools, the main process runs the tas
 the node requests a child for that pool, the supervisor forks nothing. It lets the main process *serve* as that child.
 When the node wants that child killed, the main process has to be replaced, while the supervisor and the node stay.
 
-The main process may have a parent, the *launcher*, which starts a new one (`celeriac.worker.launcher`). The supervisor
-has two sockets for these processes:
+The main process may have a launcher, which starts a new one (`celeriac.worker.launcher`). The supervisor has two
+sockets for these processes:
 
-- The *rendezvous* is shared by the launcher and all successive main processes. A main process *attaches* there once it
+- The rendezvous is shared by the launcher and all successive main processes. A main process *attaches* there once it
   has imported the app, by sending its process id and a new socket.
-- That new socket is the *channel* to the current main process.
+- That new socket is the channel to the current main process.
 """
 
 from __future__ import annotations

@@ -4,12 +4,12 @@ It forks the ordinary supervisor before the first task, and then acts as a child
 and connections from the import stay where the tasks are, while leases, time limits and crash counts are kept outside.
 
 A task that ignores its time limit can be ended only by replacing this process, while the supervisor and the node stay.
-If the process has a parent called the *launcher* (`celeriac.worker.launcher`), it exits, and the launcher starts
-another. Otherwise it executes its command line again. The new main process finds the supervisor through an inherited
-socket, the *rendezvous*, and sends it one end of a new socket for all further messages.
+If the process has a launcher (`celeriac.worker.launcher`), it exits, and the launcher starts another. Otherwise it
+executes its command line again. The new main process finds the supervisor through the rendezvous, and sends it one end
+of a new socket for all further messages.
 
-The main thread runs the pool. A second thread, the *hub* or thread for user code, reads the supervisor's messages, so
-that they are handled while a task blocks the main thread.
+The main thread runs the pool. A second thread, the one for user code, reads the supervisor's messages, so that they are
+handled while a task blocks the main thread.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The meaning of the operating system signals that a worker's main process receives.
 
-SIGTERM and SIGINT begin a *warm* shutdown, which lets running tasks finish. SIGQUIT, or a second stop signal, makes the
-shutdown *cold*, which interrupts them. SIGHUP begins a warm shutdown after which the worker starts again. As in Celery,
-the environment variable ``REMAP_SIGTERM=SIGQUIT`` gives SIGTERM the meaning of SIGQUIT.
+SIGTERM and SIGINT begin a warm shutdown. SIGQUIT, or a second stop signal, makes the shutdown cold. SIGHUP begins a
+warm shutdown after which the worker starts again. As in Celery, the environment variable ``REMAP_SIGTERM=SIGQUIT``
+gives SIGTERM the meaning of SIGQUIT.
 """
 
 from __future__ import annotations

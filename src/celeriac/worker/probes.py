@@ -1,7 +1,7 @@
 """The HTTP server of a worker (``--http-port``): ``/healthz``, ``/readyz`` and ``/metrics``.
 
-A *probe* is a request to ``/healthz`` or ``/readyz``, and a *scrape* is one to ``/metrics``. ``/healthz`` fails if the
-node has *stalled*, for example if a slot is free and messages are waiting, but none has arrived for some time.
+Health probes request ``/healthz`` or ``/readyz``, and a *scrape* is a request to ``/metrics``. ``/healthz`` fails if
+the node has stalled, for example if a slot is free and messages are waiting, but none has arrived for some time.
 
 The server runs on threads of the node, where no task runs. Requests read only memory, so that an unresponsive broker
 cannot delay a probe and requests cannot load the broker. One thread, the *sampler*, regularly asks the broker whether

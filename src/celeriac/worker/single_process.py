@@ -1,8 +1,8 @@
 """A solo worker in one process. The main thread is the ordinary child of the ordinary node.
 
-That child cannot be killed or replaced. If a task ignores an interrupt, the child is *abandoned*: the node is told that
-it has exited, although the task goes on. If the child ends or is abandoned, the node shuts down, and the process runs
-its command line again. Any failure hooks that have to run before then get a new thread as their child.
+That child cannot be killed or replaced. If a task ignores an interrupt, the child is abandoned. If the child ends or is
+abandoned, the node shuts down, and the process runs its command line again. Any failure hooks that have to run before
+then get a new thread as their child.
 
 The node has a thread too, but only one of the two threads runs the node's loop at a time (`InlineSelector`). The main
 thread runs it while it waits for a job, so that a short task wakes no other thread. If a task keeps the main thread
@@ -47,8 +47,6 @@ log = logging.getLogger("celeriac.worker")
 
 class SingleProcessWorker(ThreadSpawner):
     """The worker, which is also its node's spawner. Create and run it on the main thread.
-
-    A *spawner* is the object that a node asks to start and to signal children, as the supervisor does in other workers.
 
     Args:
         restart_if_asked: Replaces the process if `signals` says so. It is called if `run` cannot return.

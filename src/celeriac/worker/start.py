@@ -4,9 +4,8 @@
 logging, imports the app's tasks, and then runs the worker until it stops. After SIGHUP, it executes the command line
 again.
 
-A worker has three roles. The *children* run tasks. The *node* claims messages from the broker, assigns them to children
-and commits the outcomes. The *supervisor* starts the other two, and replaces a node that dies. Which process has which
-role depends on the pool and on the system. The first of these cases applies:
+Which process has the role of the supervisor, the node or a child depends on the pool and on the system. The first of
+these cases applies:
 
 1. With ``--single-process``, the main process is both the node and the only child, and there is no supervisor
    (`celeriac.worker.single_process`).
@@ -22,8 +21,8 @@ role depends on the pool and on the system. The first of these cases applies:
 In the last two cases, the supervisor starts its children as new interpreters instead of forking them if
 `starts_by_exec` says so.
 
-The gevent and eventlet pools are called *green*, and need a monkey-patched standard library. The supervisor and the
-node need real threads, so they run with that *patch* suspended.
+The green pools need a monkey-patched standard library. The supervisor and the node need real threads, so they run with
+that patch suspended.
 """
 
 from __future__ import annotations

@@ -1,6 +1,5 @@
 """The supervisor, which starts a worker's other processes and replaces its node if that dies.
 
-A worker consists of the *children*, which run tasks, and the *node*, which talks to the broker and assigns the tasks.
 The node decides when a child is needed, but it has threads and open connections, so forking it would be unsafe. It
 therefore asks the supervisor, which `celeriac.worker.start` runs after the app has been imported. The supervisor starts
 no threads and opens no connections, so forking it is cheap and safe. It never sees a task message, so its behavior does
@@ -9,8 +8,7 @@ not depend on the contents of a queue.
 The supervisor does the following, and talks to the node with the messages in `celeriac.worker.ipc`:
 
 - It starts the node, and each child that the node requests. It passes the node its ends of the child's sockets, so jobs
-  and outcomes do not go through the supervisor. It also gives each child access to the *slot table*, the shared memory
-  in which children note what they are running.
+  and outcomes do not go through the supervisor. It also gives each child access to the slot table.
 - It sends signals to children on the node's behalf, reaps the children that exit, and reports their exits to the node.
 - It forwards shutdown signals to the node, and kills a node that has not exited some seconds after the grace period.
 - When the node ends, it kills all remaining children. Unless the node has exited on purpose, or has failed before any

@@ -51,12 +51,12 @@ def sandbox():
         yield opened
 
 
-def follow(script, holder, app):
+def follow(script, transaction, app):
     savepoints = []
     actions = {
-        "commit": holder.commit,
-        "rollback": holder.rollback,
-        "savepoint": lambda: savepoints.append(holder.begin_nested()),
+        "commit": transaction.commit,
+        "rollback": transaction.rollback,
+        "savepoint": lambda: savepoints.append(transaction.begin_nested()),
         "release": lambda: savepoints.pop().commit(),
         "undo": lambda: savepoints.pop().rollback(),
     }
@@ -65,9 +65,9 @@ def follow(script, holder, app):
             with suppress(sa.exc.IntegrityError):
                 actions[word]()
         else:
-            app.send_task("receipt", [int(word)], transaction=holder)
-            holder.execute(INSERT, {"id": int(word)})
-    holder.close()
+            app.send_task("receipt", [int(word)], transaction=transaction)
+            transaction.execute(INSERT, {"id": int(word)})
+    transaction.close()
 
 
 def receipts(sandbox):
@@ -108,9 +108,9 @@ def test_asynchronous_sessions_and_connections_are_followed(sandbox, url):
     async def test():
         engine = create_async_engine(url.replace("://", "+asyncpg://"), poolclass=sa.NullPool)
         async with AsyncSession(engine) as session, engine.connect() as connection, engine.begin() as outer:
-            for holder in (session, connection, AsyncSession(outer, join_transaction_mode="create_savepoint")):
-                for order, end in enumerate([holder.rollback, holder.commit]):
-                    await sandbox.app.tasks["receipt"].aapply_async([order], transaction=holder)
+            for transaction in (session, connection, AsyncSession(outer, join_transaction_mode="create_savepoint")):
+                for order, end in enumerate([transaction.rollback, transaction.commit]):
+                    await sandbox.app.tasks["receipt"].aapply_async([order], transaction=transaction)
                     assert receipts(sandbox) == []
                     await end()
                 assert receipts(sandbox) == [1]
@@ -120,13 +120,13 @@ def test_asynchronous_sessions_and_connections_are_followed(sandbox, url):
 
 def test_what_cannot_be_followed_is_refused(sandbox, engine, url):
     with psycopg.connect(url) as connection:
-        for holder, problem in [
+        for transaction, problem in [
             (connection, "driver's own"),
             (engine, "is a Engine"),
             (AsyncSession(), "aapply_async"),
         ]:
             with pytest.raises(BrokerRejected, match=problem):
-                sandbox.app.send_task("receipt", transaction=holder)
+                sandbox.app.send_task("receipt", transaction=transaction)
 
 
 def test_the_broker_of_the_app_decides_whether_a_transaction_is_accepted(engine):

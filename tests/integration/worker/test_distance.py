@@ -41,7 +41,7 @@ def test_a_distant_worker_claims_the_next_task_while_its_only_slot_is_busy(jobs,
             worker.kill_all()
 
 
-def test_a_worker_that_stops_before_the_store_has_answered_uses_up_no_turn(tmp_path, redis_server, redis_url):
+def test_a_worker_that_stops_before_the_store_has_answered_uses_up_no_token(tmp_path, redis_server, redis_url):
     (tmp_path / "hourly_jobs.py").write_text(HOURLY_JOBS)
     tenants = ["acme", "globex", "initech"]
     with (

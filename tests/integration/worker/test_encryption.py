@@ -65,8 +65,10 @@ def readable(data, secret=SECRET):
     texts = [data]
     for run in re.findall(rb"[A-Za-z0-9+/]{24,}", data):
         texts += (base64.b64decode((part := run[at:])[: len(part) // 4 * 4]) for at in range(4))
-    places = ((text, text.find(form)) for text in texts for form in (secret.encode(), secret.encode().hex().encode()))
-    return [text[max(0, at - 150) : at + 50] for text, at in places if at >= 0]
+    positions = (
+        (text, text.find(form)) for text in texts for form in (secret.encode(), secret.encode().hex().encode())
+    )
+    return [text[max(0, at - 150) : at + 50] for text, at in positions if at >= 0]
 
 
 class Inbox(list):

@@ -1,4 +1,4 @@
-"""What is held stays held while its holder lives, and completions count once."""
+"""A claim stays valid while its owner lives, and completions count once."""
 
 from __future__ import annotations
 

@@ -189,11 +189,11 @@ def test_the_permits_of_a_killed_worker_come_back(cluster, tmp_path):
 def test_the_reserve_behind_a_long_run_goes_to_another_worker(cluster, tmp_path, end):
     jobs, start = cluster
     notes = tmp_path / "roomy"
-    places = jobs.roomy.max_concurrency
+    permits = jobs.roomy.max_concurrency
     with jobs.app.batch():
         for number in range(300):
             jobs.roomy.delay(number, "open" if number >= 200 else None)
-    start(1, slots=places + 2, options=("-P", "threads", "-Q", "other"))
+    start(1, slots=permits + 2, options=("-P", "threads", "-Q", "other"))
     (first,) = start(1, slots=1)
     eventually(lambda: any(f"+ {number}" in lines(notes) for number in range(200, 300)))
     if end == "stop":
@@ -201,13 +201,13 @@ def test_the_reserve_behind_a_long_run_goes_to_another_worker(cluster, tmp_path,
     elif end == "kill":
         first.kill_all()
         notes.unlink()
-    for _ in range(places + 2):
+    for _ in range(permits + 2):
         jobs.roomy.apply_async(("rival", "open"), queue="other")
-    eventually(lambda: lines(notes).count("+ rival") >= (places if end == "kill" else places - 1), 30)
+    eventually(lambda: lines(notes).count("+ rival") >= (permits if end == "kill" else permits - 1), 30)
     (tmp_path / "open").touch()
-    eventually(lambda: lines(notes).count("- rival") == places + 2)
+    eventually(lambda: lines(notes).count("- rival") == permits + 2)
     with never_rerun():
-        assert most_at_once(lines(notes)) == places
+        assert most_at_once(lines(notes)) == permits
 
 
 def measured_rate(task, notes, count):

@@ -77,8 +77,8 @@ class RepeatSite(Site):
                 connection.execute("update node set lease_until=0")
         elif self.kind == "redis":
             with self.server.client() as client:
-                for holder in client.zrange("celeriac:1:leases", 0, -1):
-                    client.zadd("celeriac:1:leases", {holder: 1})
+                for owner in client.zrange("celeriac:1:leases", 0, -1):
+                    client.zadd("celeriac:1:leases", {owner: 1})
                 client.delete("celeriac:1:janitor")
         else:
             self.proxy.reset()

@@ -1,4 +1,4 @@
-"""The places of durable tasks, when the state store fails or a write is cut short."""
+"""The permits of durable tasks, when the state store fails or a write is cut short."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from celeriac.worker.node import kept_permits
 from support.waiting import WAIT_S, eventually
 
 HOLDER = "task:1"
-PLACES = KeptPermits(("lock:", "bank:"))
+PERMITS = KeptPermits(("lock:", "bank:"))
 FIND = FindKeptPermits(1, HOLDER, lane="", due_at=0.0)
 
 
@@ -45,7 +45,7 @@ def test_an_outage_gives_no_answer_and_permits_are_freed_after_it(table, request
     answers = queue.SimpleQueue()
     service = kept_permits.KeptPermitService(make_store, answers.put)
     request.addfinalizer(service.close)
-    table.keep_permits(HOLDER, PLACES, is_new=True)
+    table.keep_permits(HOLDER, PERMITS, is_new=True)
 
     service.submit(FIND)
     assert answers.get(timeout=WAIT_S).buckets is None
@@ -64,7 +64,7 @@ def test_permits_that_are_written_too_late_are_freed(monkeypatch, request):
     service = kept_permits.KeptPermitService(lambda _feature: is_up.wait(WAIT_S) and new_store(), answers.put)
     request.addfinalizer(service.close)
 
-    service.submit(KeepPermits(HOLDER, PLACES, is_new=True))
+    service.submit(KeepPermits(HOLDER, PERMITS, is_new=True))
     is_up.set()
     service.submit(FIND)
 
@@ -73,7 +73,7 @@ def test_permits_that_are_written_too_late_are_freed(monkeypatch, request):
 
 def test_a_task_with_only_some_of_its_permits_has_none(table):
     table.keep_permits(HOLDER, KeptPermits(("lock:",)), is_new=True)
-    table.keep_permits(HOLDER, PLACES, is_new=False)
+    table.keep_permits(HOLDER, PERMITS, is_new=False)
 
     assert table.renew_permits(HOLDER, lane="", due_at=0.0) == ()
     assert not table.live_nodes([HOLDER])

@@ -13,4 +13,6 @@ class BackendModelTests(BackendTestBase):
 
     def test_random_histories_agree_with_the_reference(self) -> None:
         """See `celeriac_conformance.backend.machine`."""
-        run_histories("celeriac_conformance.backend.machine:BackendMachine", self, _OPERATIONS, same=self.same_histories)
+        run_histories(
+            "celeriac_conformance.backend.machine:BackendMachine", self, _OPERATIONS, same=self.same_histories
+        )

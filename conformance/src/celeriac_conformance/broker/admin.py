@@ -73,7 +73,7 @@ class BrokerAdminTests(BrokerTestBase):
         by_id = {delivery.message.id: delivery.receipt for delivery in self.take_all(4)}
         assert self.depth_of("q") == Depth("q", claimed=4)
         self.stop_consuming()
-        verdicts: dict[str, Verdict] = {"release": Requeue(), "later": Requeue(after_s=NEVER_S), "bury": Bury("why")}
+        verdicts: dict[str, Verdict] = {"requeue": Requeue(), "later": Requeue(after_s=NEVER_S), "bury": Bury("why")}
         self.settle(by_id["ack"])
         self.broker.settle([Settlement(by_id[name], verdict) for name, verdict in verdicts.items()])
         self.wait_for_returns(1)

@@ -17,7 +17,7 @@ from celeriac_conformance.clients import growing_durations, scale, wait_until
 
 _FAR_TOO_MANY_ROUNDS = 50
 _ORDERS = {"place": ["a", "b", "c", "d"], "front": ["b", "a", "c", "d"], "last": ["c", "d", "a", "b"]}
-"""Expected delivery order per `BrokerFacts.requeue_position`, after the first two of four messages were requeued in turn."""
+"""The delivery order per `BrokerFacts.requeue_position`, after the first two of four messages were requeued in turn."""
 
 
 class BrokerDeliveryTests(BrokerTestBase):

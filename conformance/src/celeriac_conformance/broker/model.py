@@ -146,7 +146,13 @@ class ReferenceBroker:
                 _pass_over(rival, entry)
             elif same_level:
                 rival.passed_over_by.clear()
-            if self.facts.ordered and same_level and same_lane and self._has_position(rival) and self._has_position(entry):
+            if (
+                self.facts.ordered
+                and same_level
+                and same_lane
+                and self._has_position(rival)
+                and self._has_position(entry)
+            ):
                 assert rival.position > entry.position, f"{rival.message.id} was published before {name}"
         entry.passed_over_by.clear()
         assert delivery.message.lane == entry.message.lane, f"the lane of {name} changed"

@@ -8,6 +8,24 @@ has what differs between the databases, and `django.py` uses one of Django's dat
 wakeups, deadlines and failover are described in `adapters/__init__.py`. `stalls.py` keeps the calls that time out from
 using up the server's connections.
 
+Terms
+-----
+
+- The adapter passes its work to `Database` as a *transaction body*, or just a body where no task is meant: a function
+  that takes a connection and runs statements on it, usually inside a transaction.
+- A *database call*, or just a call where no task is meant, is one piece of work on a connection, such as a transaction.
+  The *watchdog* is the thread that ends such a call when the server has been silent for too long (`deadlines.py`).
+- `m` has the columns of ``celeriac_message``, and a variable `key` is the id of one of its rows. A row's *precedence*
+  is its priority, with the smallest number first.
+- A *closed lane* is one that an operator has paused or that this consumer skips. An ordered lane is *held up* while an
+  earlier message of it is claimed, parked or delayed.
+- A consumer *promotes* a delayed message that is due: it makes the message ready, and announces it as a new one.
+- On PostgreSQL, a consumer *answers* the notification of a new message by making a claim. Idle consumers form a
+  *consumer rotation*, in which they take turns to answer (`rotation.py`).
+- A consumer that can rely on notifications does not poll. Instead it runs one statement every few seconds, the *idle
+  probe*, which asks whether anything needs attention. A *quiet consumer* is one whose last probe has found nothing to
+  sweep (`wakeups.py`).
+
 PostgreSQL
 ----------
 

@@ -1,8 +1,8 @@
 """The transaction of an atomic task, and the completion record that is committed in it.
 
-An atomic task commits its own SQL writes exactly once, although its message may be delivered several times. The
-*completion record* is a row of ``celeriac_completion`` with the task's result. A later delivery that finds this row
-uses the result instead of running the task's function, the *body*, again.
+An atomic task commits its own SQL writes exactly once, although its message may be delivered several times. Its
+completion record is a row of ``celeriac_completion`` with the task's result. A later delivery that finds this row uses
+the result instead of running the task's function again.
 
 The primary key of the record lets a call commit only once. Two locks, held for the length of the transaction, decide
 who may try:

@@ -1,12 +1,10 @@
 """`Backlog` for SQL tables: reading and changing the messages that wait in a queue.
 
-A message *waits* if its row in ``celeriac_message`` is in one of three states: DELAYED, READY, or IN_LANE, which means
-ready in a lane. A DELAYED row whose time has come keeps its state until a consumer changes it, but counts as ready
-here. In this module, `m` has the columns of that table, a *key* is the id of a row, and a row's ``precedence`` is its
-priority, with the smallest number first.
+The row of a waiting message is in one of three states: DELAYED, READY, or IN_LANE, which means ready in a lane. A
+DELAYED row whose time has come keeps its state until a consumer changes it, but counts as ready here.
 
-A *scan* reads a queue in short steps, and each step returns a *cursor* from which the next one continues. A cursor is
-the state, the precedence and the id of a row, so that every step reads a range of one index.
+A scan reads a queue in short pages. The cursor from which the next page continues is the state, the precedence and the
+id of a row, so that every page reads a range of one index.
 """
 
 from __future__ import annotations

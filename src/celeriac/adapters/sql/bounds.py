@@ -1,10 +1,10 @@
 """Bounds for the recurring scans of ``celeriac_message`` while PostgreSQL keeps deleted rows for an old snapshot.
 
-A *snapshot* is the view of the database that a query or transaction has. As long as an old one exists, for example that
+A snapshot is the view of the database that a query or transaction has. As long as an old one exists, for example that
 of a backup, PostgreSQL cannot remove the rows that were deleted since it was taken. Every message that was handled
 since then stays in the indexes, ahead of the live rows, and each claim would have to read past all of them.
 
-So a consumer makes a *check* for old snapshots now and then. While there is one, the consumer also makes a *survey*
+So a consumer checks for old snapshots now and then. While there is one, the consumer also makes a *survey of live rows*
 twice a second, which finds the ranges of ids and of due times in which the live rows are. These ranges are the
 *bounds*, and the consumer's other statements read only within them. A survey itself reads only where the previous one
 found rows, and where rows can have appeared since:

@@ -6,7 +6,7 @@ statements share a transaction. The statements themselves are in `celeriac.adapt
 `celeriac.adapters.sql.leases`.
 
 - `publish` inserts the rows.
-- `take` claims rows by marking them with the id of this broker, their *owner*. On PostgreSQL, a claim from one queue
+- `take` claims rows by marking them with the id of this broker, their owner. On PostgreSQL, a claim from one queue
   without lanes is a single statement.
 - `settle` applies the verdicts, writes the results if the result backend is in the same database, inserts the
   follow-ups and claims the next messages, all in one transaction. In a few cases the claim follows in a second one. If
@@ -15,14 +15,11 @@ statements share a transaction. The statements themselves are in `celeriac.adapt
 - `extend` renews the owner's lease, and `sweep` requeues the messages of owners whose leases have ended.
 
 A consumer learns of new messages by polling, and on PostgreSQL also by notifications (`celeriac.adapters.sql.wakeups`).
-A consumer that can rely on notifications leaves out its polls. Instead it runs one statement every few seconds, the
-*probe*, which asks whether anything needs attention. (The method `SqlBroker.probe` is unrelated: it tests the
-database.) While the consumer is *quiet*, which means that its last probe has found nothing to sweep, it also leaves out
-most of the work of `extend` and `sweep`.
+A consumer that can rely on notifications runs the idle probe instead of its polls. While it is quiet, it also leaves
+out most of the work of `extend` and `sweep`.
 
-A *lane* is a part of a queue, and an *ordered* lane delivers one message at a time. Settling that message *frees* the
-lane, and other consumers are notified unless the same transaction claims its next message. A *body* in this module is a
-function that `Database` calls with a connection, usually inside a transaction.
+Settling the message that has locked an ordered lane frees that lane, and other consumers are notified unless the same
+transaction claims its next message.
 """
 
 from __future__ import annotations
@@ -520,7 +517,7 @@ class SqlBroker(Broker):
         return {(each.queue, each.lane) for each in messages if each is not None}
 
     def _with_retries_in_position(self, applied: Sequence[Settlement], follow_ups: Sequence[list[Row]]) -> list[Row]:
-        """Return the rows of all follow-ups, in which a retry inherits the position of its message in an ordered lane."""
+        """Return the rows of all follow-ups, in which a retry inherits its message's position in an ordered lane."""
         retries: list[Row] = []
         others: list[Row] = []
         for settlement, rows in zip(applied, follow_ups, strict=True):

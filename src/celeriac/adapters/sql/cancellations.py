@@ -1,11 +1,11 @@
 """Finding the cancellations of claimed messages, and removing those that no message names any more.
 
-A message is cancelled through its own id or through one of its *ancestors*, the calls in whose name it runs
-(`celeriac._core.model.marks.cancel_scope`). The column ``runs_for`` repeats the ancestors, so that statements can read them. It
-has no index, which would slow down every step of every workflow.
+A message is cancelled through its own id or through one of its ancestors (`celeriac._core.model.marks.cancel_scope`).
+The column ``runs_for`` repeats the ancestors, so that statements can read them. It has no index, which would slow down
+every step of every workflow.
 
-A *cancellation* is a row of ``celeriac_cancellation`` with the id of a revoked call and the time of its revocation. A
-message *names* a cancellation if that id is its own or that of one of its ancestors, such as its workflow.
+A cancellation is stored as a row of ``celeriac_cancellation`` with the id of a revoked call and the time of its
+revocation. A message names a cancellation if that id is its own or that of one of its ancestors, such as its workflow.
 """
 
 from __future__ import annotations

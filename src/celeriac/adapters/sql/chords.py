@@ -1,17 +1,15 @@
 """Chord counting in SQL tables. The functions run in the transaction that `SqlChords` gives them.
 
-A chord is a group of tasks, the *header*, followed by a task that receives their results. It has one row in
-``celeriac_chord`` with its counts, and rows in ``celeriac_chord_part`` for its header tasks. The task whose result is
-the last one *completes* the chord. Every change locks the chord's row first, so exactly one header task sees the count
-become complete.
+A chord has one row in ``celeriac_chord`` with its counts, and rows in ``celeriac_chord_part`` for its header tasks.
+Every change locks the chord's row first, so exactly one header task sees the count become complete.
 
-A chord that has failed may be kept with its results, so that its failed tasks can be retried. That is called a *hold*.
-To bound that storage, each hold is entered in the *log of holds*, which is stored like a chord with the id
-`RESUMABLE_LOG_ID`. An entry's *offset* is the running total of the bytes of all holds. See `celeriac.adapters.base.chords`.
+A resumable chord keeps its results, so that its failed tasks can be retried. To bound that storage, each is entered in
+a log, which is stored like a chord with the id `RESUMABLE_LOG_ID`. An entry's offset is the running total of the bytes
+of all entries. See `celeriac.adapters.base.chords`.
 
-A failed header task can be retried for ``keep_s`` seconds, and a chord is held only if one of its failures has a
-``keep_s`` above 0. A retry *withdraws* the failure, which removes it from the count. The hold ends when the last
-failure is withdrawn.
+A failed header task can be retried for ``keep_s`` seconds, and a chord becomes resumable only if one of its failures
+has a ``keep_s`` above 0. A retry withdraws the failure from the count. The chord reopens when the last failure is
+withdrawn.
 """
 
 from __future__ import annotations
@@ -54,10 +52,12 @@ from celeriac.adapters.sql.statements import array_parameter, fetch, fetch_and_c
 _ADDED, _RESULT, _FAILED, _RESUMABLE = range(4)
 """The values of ``celeriac_chord_part.kind``.
 
-- `_ADDED`: The task was added to the header. In the log of resumable chords, the task id is an offset and the entry a chord's id.
+- `_ADDED`: The task was added to the header. In the log of resumable chords, the task id is an offset and the entry a
+  chord's id.
 - `_RESULT`: The task's result, with its ``header_index``.
 - `_FAILED`: That result is a failure, with its ``keep_s``.
-- `_RESUMABLE`: The task completed a chord that has failed and is kept. The entry is its offset in the log of resumable chords.
+- `_RESUMABLE`: The task completed a chord that has failed and is kept. The entry is its offset in the log of resumable
+  chords.
 """
 
 
@@ -67,7 +67,7 @@ class _Chord(NamedTuple):
     expected: int | None
     """The registered size of the header, or None if the chord is not registered yet."""
     added: int
-    """The number of tasks that were added to the header. Being resumable counts as one, which keeps the chord incomplete."""
+    """The number of tasks added to the header. Being resumable counts as one, which keeps the chord incomplete."""
     counted: int
     completed_by: str | None
     expires_at: float
@@ -284,8 +284,8 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
 
     Returns:
         False if this task has not completed the chord. True if it has, and the caller then reads the header results
-        after the commit. If the chord that it has completed is resumable, the header results are returned instead of True,
-        because a retry may change them as soon as this transaction has ended.
+        after the commit. If the chord that it has completed is resumable, the header results are returned instead of
+        True, because a retry may change them as soon as this transaction has ended.
     """
     group_id = part.group_id
     task_id = part.task_id
@@ -435,8 +435,9 @@ def withdraw_failures(
     if failed and not dry_run:
         if reopens(failures):
             _update(conn, group_id, state, REOPENED_CHORD_TTL_S)
-        # The `_RESUMABLE` row names the task that completed the chord. If that task is retried, its id is replaced with "".
-        # Otherwise `add_result` would take the retry for a repetition of the run that made the chord resumable.
+        # The `_RESUMABLE` row names the task that completed the chord. If that task is retried, its id is replaced
+        # with "". Otherwise `add_result` would take the retry for a repetition of the run that made the chord
+        # resumable.
         if completed_by in failed:
             conn.execute(chord_part.update().where(_IS_RESUMABLE).values(task_id=""), chord_id)
         _withdraw(conn, group_id, state, [*failed])

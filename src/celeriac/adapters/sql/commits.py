@@ -1,12 +1,12 @@
 """The notifications for messages that are sent in a caller's transaction on PostgreSQL.
 
 The caller's transaction must not notify. PostgreSQL commits such transactions one at a time, under a lock for the whole
-server, and cannot prepare them for a two-phase commit. Nor does the caller tell us when it commits. So a send notes the id
-of the transaction, and a thread of the sender asks the server, on one of the broker's own connections, which of the noted
-transactions have ended. The same statement *announces* those that have committed: it sends their notifications.
+server, and cannot prepare them for a two-phase commit. Nor does the caller tell us when it commits. So a send notes the
+id of the transaction, and a thread of the sender asks the server, on one of the broker's own connections, which of the
+noted transactions have ended. The same statement *announces* those that have committed: it sends their notifications.
 
-An announcement only shortens a wait, so nothing waits for the thread, and it gives up at the first difficulty. A message
-whose sender exits, dies or freezes before the announcement is found by a consumer's probe (`wakeups.py`).
+An announcement only shortens a wait, so nothing waits for the thread, and it gives up at the first difficulty. A
+message whose sender exits, dies or freezes before the announcement is found by a consumer's probe (`wakeups.py`).
 
 See docs/adr/0028.
 """
@@ -50,7 +50,7 @@ _ANNOUNCE = sa.text(
         unnest(CAST(:xids AS bigint[]), CAST(:payloads AS text[])) AS sent(xid, payload),
         txid_visible_in_snapshot(xid, txid_current_snapshot()) AS has_ended"""  # noqa: S608 - constants
 )
-"""The statement of a *check*, which finds the transactions that have ended and announces those that have committed.
+"""The statement of a check, which finds the transactions that have ended and announces those that have committed.
 
 It takes pairs of a transaction id and a payload, and returns a row for each pair. ``is_heard`` says whether any session
 listens, and ``has_ended`` whether the transaction has ended. The server sends equal notifications only once.

@@ -1,11 +1,10 @@
 """The connections to one SQL database, and the transactions that run on them.
 
-The rest of the adapter passes its work to `Database` as a *body*: a function that takes a connection and runs
-statements on it. A *call* in this module is one use of `Database.read`, `execute` or `write`, not the call of a task.
-It consists of one or more *attempts* to run the body.
+A database call is one use of `Database.read`, `execute` or `write`, which tries to run a transaction body once or
+several times.
 
-Each call has a timeout, which limits how long the server may be silent. A thread of the pool, the *watchdog*, shuts
-down the socket of a call that reaches it (`deadlines.py`). Such a call has *expired*.
+Each call has a timeout, which limits how long the server may be silent. The watchdog shuts down the socket of a call
+that reaches it (`deadlines.py`). Such a call is said to have expired.
 """
 
 from __future__ import annotations
@@ -93,8 +92,8 @@ class _Call(WatchedCall):
 class Database:
     """Access to a database. Thread-safe; a forked child opens its own connections.
 
-    `read`, `execute` and `write` call a function with a connection and raise only store errors. They call it again after
-    a deadlock or a duplicate key, so it must have no effects outside the database. Their `timeout` starts at
+    `read`, `execute` and `write` call a function with a connection and raise only store errors. They call it again
+    after a deadlock or a duplicate key, so it must have no effects outside the database. Their `timeout` starts at
     ``connect_timeout_s`` and grows by default; callers that do not repeat a call pass `fixed_timeout`.
 
     Args:
@@ -103,8 +102,8 @@ class Database:
             the TLS options, ``engine_options`` for `sqlalchemy.create_engine`, and ``database_engine_callback``, which
             is called with each new engine. ``engine_setup`` is an adapter's own callback, and is called first.
             ``join_caller`` is called with this object and whether the next body only reads. It returns None, or a
-            function that takes the body and its arguments and runs it in a transaction of the caller.
-            With ``for_tasks``, the connections are for the transactions of atomic tasks, and keep the server's defaults.
+            function that takes the body and its arguments and runs it in a transaction of the caller. With
+            ``for_tasks``, the connections are for the transactions of atomic tasks, and keep the server's defaults.
             With ``has_own_schema`` off, `DEFAULT_SCHEMA` does not apply.
     """
 

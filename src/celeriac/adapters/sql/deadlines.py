@@ -1,10 +1,8 @@
 """Deadlines for calls to a SQL server.
 
-The drivers wait for ever on a server that keeps the connection open and does not answer. So a thread watches the calls
-in progress, and shuts down the socket of one that has been silent for too long. The driver then reports a lost
-connection.
-
-A *call* in this module is a piece of work on a connection, such as one transaction, and not the call of a task.
+The drivers wait for ever on a server that keeps the connection open and does not answer. So the watchdog, a thread,
+watches the calls in progress, and shuts down the socket of one that has been silent for too long. The driver then
+reports a lost connection.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Delayed messages, which a consumer *promotes* when they are due: it makes them ready, and announces them as new ones.
+"""The promotion of delayed messages when they are due.
 
 Every consumer that wants messages keeps its own timer for the delayed messages of all queues, so none depends on
-another that may be full or dead. It learns the due times from notifications, and from a *lookup*, a query that returns
-the next due time of each queue. Each promotion includes a lookup, so on PostgreSQL a delayed message costs each
-consumer one statement.
+another that may be full or dead. It learns the due times from notifications, and from a query that looks up the next
+due time of each queue. Each promotion includes that lookup, so on PostgreSQL a delayed message costs each consumer one
+statement.
 """
 
 from __future__ import annotations

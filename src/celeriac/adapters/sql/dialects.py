@@ -1,7 +1,7 @@
 """What differs between SQL databases: URLs, drivers, column types, the clock and error codes.
 
-A *family* is one of `POSTGRESQL`, `MYSQL`, `SQLITE` and `ORACLE`, whichever driver is used. MariaDB belongs to the
-family of MySQL.
+A *database family* is one of `POSTGRESQL`, `MYSQL`, `SQLITE` and `ORACLE`, whichever driver is used. MariaDB belongs to
+the family of MySQL.
 """
 
 from __future__ import annotations

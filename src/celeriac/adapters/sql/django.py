@@ -3,7 +3,7 @@
 The broker and the backend each have SQLAlchemy connections of their own, which are opened with Django's settings.
 Django's connection is used only while the caller is in one of Django's transactions. A send then *joins* that
 transaction: it runs on Django's connection, and is committed or rolled back with the caller's data. `_join` decides
-which other work does so too. The work comes as a *body*, a function that `Database` calls with a connection.
+which other work does so too.
 
 Changes that wait for a commit are in `django_pending.py`, and what a `TestCase` needs is in `django_test_case.py`.
 """

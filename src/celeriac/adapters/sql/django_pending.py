@@ -1,7 +1,7 @@
 """The changes that wait for the commit of one of Django's transactions, such as a revocation (ADR 29).
 
 A revocation or a change of a schedule that is requested inside ``atomic()`` must take effect only if the transaction
-commits. Such a *change* is a function that is called after the commit.
+commits. Such a *pending change* is a function that is called after the commit.
 
 The changes are kept in a list in memory, which one callback of ``on_commit`` applies. Django drops the callbacks of an
 ``atomic()`` block that is rolled back, but not those that ``transaction.savepoint_rollback()`` should undo. So the
@@ -9,9 +9,10 @@ database decides: the transaction writes the length of the list to a row of its 
 restores an earlier length, and the changes beyond it are forgotten. No other transaction uses that row, so nobody waits
 for it.
 
-The commit frees the user's row locks and shows the transaction's messages before the callback has run. The next request,
-or a task of that transaction, could then overtake the changes. But the counter is visible from the commit until they are
-made, so whoever is about to rely on them first waits for the counters that it can see (`await_committed_changes`).
+The commit frees the user's row locks and shows the transaction's messages before the callback has run. The next
+request, or a task of that transaction, could then overtake the changes. But the counter is visible from the commit
+until they are made, so whoever is about to rely on them first waits for the counters that it can see
+(`await_committed_changes`).
 
 Making the changes may take any length of time, so the age of a counter does not show whether its process has died.
 Instead, a thread of that process *renews* the counter twice a second, by moving its expiry. Whoever waits for a counter
@@ -285,9 +286,9 @@ def _await_earlier_commits(connection: Any, db: Database) -> None:
 def _await_counters(db: Database, names: Collection[bytes]) -> None:
     """Wait until each of these counters is deleted or abandoned. Raises BackendUnavailable after `_AWAIT_S_MAX`.
 
-    While the database does not answer, a living process cannot renew its counter. So a poll counts as its
-    silence for at most `_POLL_COUNTED_S_MAX`. On SQLite, a renewal also waits for any other writer, so the polls take the
-    write lock too.
+    While the database does not answer, a living process cannot renew its counter. So a poll counts as its silence for
+    at most `_POLL_COUNTED_S_MAX`. On SQLite, a renewal also waits for any other writer, so the polls take the write
+    lock too.
     """
     poll = db.write if db.family == SQLITE else db.read
     backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)

@@ -1,12 +1,11 @@
 """The failures and dead letters in SQL tables: rows of ``celeriac_message``, with an index and counts beside them.
 
-A message that is *buried* keeps its row, and is then called a *letter*. Its state is FAILED if the task has ended with
-an error and is kept for a retry, DEAD if a worker has given up on it, or PARKED if no worker had the code for it. A
-*key* is the id of that row.
+A letter keeps the row that it had as a message. Its state is FAILED if the task has ended with an error and is kept for
+a retry, DEAD if a worker has given up on it, or PARKED if no worker had the code for it.
 
-The *index* is the table ``celeriac_dead_letter``, with one *entry* for each letter that is not parked. Letters with the
-same task, exception and line form a *group*. The *counts* are the rows of ``celeriac_dead_letter_count``. They have the
-number and the size of the letters for each group and each queue, and two totals for the whole store.
+The *index of failures* is the table ``celeriac_dead_letter``, with one entry for each letter that is not parked.
+Letters with the same task, exception and line form a group. The rows of ``celeriac_dead_letter_count`` are the counts:
+they have the number and the size of the letters for each group and each queue, and two totals for the whole store.
 
 A transaction that changes the index first locks one row of the counts. Such transactions therefore take turns, and
 cannot deadlock on the other counts. Those that only acknowledge tasks never wait for them.
@@ -44,7 +43,7 @@ _GROUP, _QUEUE, _STORE = range(3)
 _POSITION = "position"
 """The `_STORE` count whose total is the last position in the index. Its row also serves as the lock of the index.
 
-A letter's *position*, ``buried_us``, is the time of its burial in microseconds, raised if necessary to be unique.
+A letter's position, ``buried_us``, is the time of its burial in microseconds, raised if necessary to be unique.
 """
 _DROPPED = "dropped"
 """The `_STORE` count of the failures that were deleted to stay within the limits, before they had expired."""

@@ -1,12 +1,11 @@
 """The part `Broker.lanes`: what operators see of lanes, and which ones a consumer skips. Claims are in `lanes.py`.
 
-A *lane* is the part of a queue with the messages of one key. Nothing is stored for a lane unless it is paused: it
-consists of the rows of ``celeriac_message`` (`m`) that have its name in the column ``lane``. Such a row is in the state
-IN_LANE while it is ready. A row's ``precedence`` is its priority, with the smallest number first.
+Nothing is stored for a lane unless it is paused: it consists of the rows of ``celeriac_message`` (`m`) that have its
+name in the column ``lane``. Such a row is in the state IN_LANE while it is ready.
 
-An *ordered* lane delivers one message at a time, and its rows have `ORDERED_PRECEDENCE`. From its first claim until it
-ends, a message *holds* that lane, and has the lane's name in ``locked_lane`` too. Within a lane, rows are sorted by
-``lane_rank``, which puts a retry before the other messages of an ordered lane, and then by id.
+The rows of an ordered lane have `ORDERED_PRECEDENCE`. From its first claim until it ends, a message keeps that lane
+locked, and has the lane's name in ``locked_lane`` too. Within a lane, rows are sorted by ``lane_rank``, which puts a
+retry before the other messages of an ordered lane, and then by id.
 """
 
 from __future__ import annotations
@@ -190,7 +189,9 @@ def _count_lanes(conn: sa.Connection, queue: str, limit: int) -> LaneCounts:
 def _held_up(conn: sa.Connection, queue: str, first_ids: Mapping[str, int]) -> set[str]:
     """Return those ordered lanes in which a claimed, parked or delayed message precedes the first ready one."""
     names = list(first_ids)
-    locked_lanes = sa.select(m.locked_lane).where(m.locked_lane.in_(names), unindexed_queue == queue, m.state != IN_LANE)
+    locked_lanes = sa.select(m.locked_lane).where(
+        m.locked_lane.in_(names), unindexed_queue == queue, m.state != IN_LANE
+    )
     delayed = sa.select(m.lane, sa.func.min(m.id)).where(in_state(DELAYED), m.queue == queue, m.lane.in_(names))
     earliest = conn.execute(delayed.where(m.precedence == ORDERED_PRECEDENCE).group_by(m.lane))
     return {name for name, key in earliest if key < first_ids[name]}.union(conn.scalars(locked_lanes))

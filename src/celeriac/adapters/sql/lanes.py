@@ -1,33 +1,31 @@
 """Claims from lanes. Nothing is stored for a lane: a claim goes from one lane to the next in an index of the messages.
 
-A *lane* is the part of a queue with the messages of one key, such as a customer. The lanes take turns, so that one with
-many messages does not delay the others. An *ordered* lane also delivers only one message at a time. A message's
-*precedence* is its priority, with the smallest number first. A claim passes over the lanes that an operator has
-*paused*, and over those that this consumer has chosen to *skip*.
+The lanes of a queue take turns, so that one with many messages does not delay the others. A claim passes over the
+closed lanes.
 
 A ready message with a lane has the state `IN_LANE`, so the statements for other messages never read past it. The claim
-of an ordered message sets its ``locked_lane``. That column is unique, so of two claims that see different first messages,
-as after a late commit, one fails and is repeated.
+of an ordered message sets its ``locked_lane``. That column is unique, so of two claims that see different first
+messages, as after a late commit, one fails and is repeated.
 
-Within a precedence, a claim alternates between two *sides*, each of which gets half of the messages:
+Within a precedence, a claim alternates between two sides, each of which gets half of the messages:
 
-- The *keyed* side has the unordered lanes, which get equal shares of its half.
-- The *nameless* side, or nameless turn, has the messages without a lane, which are called *plain*. Where a lane's name
-  is expected, "" stands for this side.
+- The keyed side has the unordered lanes, which get equal shares of its half.
+- The *nameless* side, or nameless turn, has the messages without a lane, the plain ones. Where a lane's name is
+  expected, "" stands for this side.
 
 The rows of ordered lanes are stored with a precedence of their own, `ORDERED_PRECEDENCE`, but a consumer serves them
 together with one ordinary precedence, on the nameless side. A claim reads the first messages of the next ordered lanes,
 compares them with the plain messages, and takes the oldest.
 
-A *level* is a precedence, and a lane's *head* is its first ready message. An ordered lane is *held up* while an earlier
-message of it is claimed, parked or delayed. A *walk* goes through the lanes of one precedence in the order of their
-names, starting after the lane that was served last. It reads their heads a *page* at a time.
+Each precedence is one level, and a *lane head* is the first ready message of a lane. A *walk* goes through the lanes of
+one precedence in the order of their names, starting after the lane that was served last. It reads their heads a page at
+a time.
 
 A walk does not read the lanes that its consumer already knows to be closed or held up, if those are many
 (`shortlists.py`).
 
 A claim that returns fewer messages than it asked for has usually taken all that no other claim has locked. It may have
-*left* some if it has met ordered lanes that are not closed. Only then is the queue polled. A closed lane needs no poll,
+left some if it has met ordered lanes that are not closed. Only then is the queue polled. A closed lane needs no poll,
 because this consumer itself ends a skip, and a notification announces the end of a pause.
 """
 
@@ -403,7 +401,9 @@ class LaneClaims:
 
         settings = [f"set_config('{name}', '{value}', true)" for name, value in _PLAN_SETTINGS.items()]
         self._levels = self._text(", ".join(_LEVELS + (_SNAPSHOT + settings if self._is_postgresql else _NEWEST)))
-        heads_query = partial((_NEXT_HEADS if self._is_postgresql else _GROUPS).format, limit="LIMIT :count", **self._names)
+        heads_query = partial(
+            (_NEXT_HEADS if self._is_postgresql else _GROUPS).format, limit="LIMIT :count", **self._names
+        )
         later = heads_query(among="lane > :after", bound="true")
         earlier = heads_query(among=_EARLIER, bound=_EARLIER)
         limit = " LIMIT :count" if self._is_postgresql else ""

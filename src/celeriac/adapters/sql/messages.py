@@ -1,13 +1,11 @@
 """The statements that publish, claim and settle messages. Each method runs on the caller's connection.
 
-A message is one row of ``celeriac_message``, whose columns are `m`, from its publication until it is acknowledged. A
-claim locks rows with SKIP LOCKED only for the moment in which it *marks* them, which sets their state to CLAIMED and
-their ``owner`` to the id of the claiming broker. After that, the lease protects them.
+A message is one row of ``celeriac_message`` from its publication until it is acknowledged. A claim locks rows with SKIP
+LOCKED only for the moment in which it marks them, by setting their state to CLAIMED and their ``owner`` to the id of
+the claiming broker. After that, the lease protects them.
 
-A row's ``precedence`` is its priority, with the smallest number first. A message may be in a *lane*, the part of its
-queue for one key. It then has the state IN_LANE instead of READY, and `lanes.py` claims it. A *plain* message has no
-lane. An *ordered* lane delivers one message at a time. That message *holds* the lane, and has the lane's name in the
-unique column ``locked_lane``.
+A message in a lane has the state IN_LANE instead of READY, and `lanes.py` claims it. The one message that an ordered
+lane delivers at a time locks the lane: it has the lane's name in the unique column ``locked_lane``.
 """
 
 from __future__ import annotations

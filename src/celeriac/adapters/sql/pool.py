@@ -1,8 +1,4 @@
-"""The connections of a process to one SQL database. Its brokers, result backends and state stores share them.
-
-A *call* in this module is one use of a connection, such as a transaction. The *watchdog* is the thread that ends a call
-when the server has been silent for too long (`deadlines.py`).
-"""
+"""The connections of a process to one SQL database. Its brokers, result backends and state stores share them."""
 
 from __future__ import annotations
 

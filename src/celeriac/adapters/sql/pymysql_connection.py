@@ -1,8 +1,9 @@
 """A PyMySQL connection whose attempts to connect load no certificates, and end in time.
 
-PyMySQL makes an SSL context before it opens the socket. Since version 1.2 it does so even without TLS options, and loads
-all of the system's authorities. Passing it a context is no remedy, because it then requires TLS, whereas its default is
-to use TLS only if the server offers it. So the driver still makes the context by its own rules, and we share the result.
+PyMySQL makes an SSL context before it opens the socket. Since version 1.2 it does so even without TLS options, and
+loads all of the system's authorities. Passing it a context is no remedy, because it then requires TLS, whereas its
+default is to use TLS only if the server offers it. So the driver still makes the context by its own rules, and we share
+the result.
 
 Its ``connect_timeout`` does not cover the login. An attempt that its caller has given up would keep its connection to a
 silent server for the much longer ``read_timeout``, and a busy process would collect hundreds of them.

@@ -1,13 +1,13 @@
 """The rotation in which the idle consumers of the same queues answer PostgreSQL's notifications.
 
-Every listening consumer receives the notification of a new message. If all of them *answered* it, which means making a
-claim, all but one would do so in vain. So the idle consumers form a *rotation*, whose *members* take turns. Each member
-has a row in ``celeriac_subscription``.
+Every listening consumer receives the notification of a new message. If all of them answered it, all but one would do so
+in vain. So the idle consumers form a rotation, whose members take turns. Each member has a row in
+``celeriac_subscription``.
 
 All listeners receive the same notifications in the same order. A consumer that joins or leaves sends the list of
 members as one of these notifications. From there on, each member counts the notifications for its queues, and answers
-one if the count points to its own position in the list. A consumer that is not on the list answers all, so whoever is in
-doubt claims.
+one if the count points to its own position in the list. A consumer that is not on the list answers all, so whoever is
+in doubt claims.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Conversion between result records and the rows of Celery's tables, which have one column per field.
 
 A record is one encoded dictionary with the result and its other fields. `columns_of` splits it into the columns of a
-row, and `record_of` joins them again. *Stamps* are Celery's custom headers on a task. In a record, each is a field of
-its own, and ``stamped_headers`` lists their names. In a row, they share the column ``stamps``.
+row, and `record_of` joins them again. In a record, each of the task's stamps is a field of its own, and
+``stamped_headers`` lists their names. In a row, they share the column ``stamps``.
 
 Celery 5.7 encodes each binary column with the result serializer. Celery 5.6 and older pickle the result whatever the
 serializer is. A stored pickle is loaded only if the app accepts pickled results.

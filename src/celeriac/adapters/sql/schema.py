@@ -6,9 +6,7 @@ The tables are grouped into *components*: those of the broker, those of keys and
 history. The table ``celeriac_schema`` has the version of each component. A running process reads these versions again
 every few seconds, to notice when a newer release has upgraded the tables.
 
-A *lane* is the part of a queue with the messages of one key, and an *ordered* lane delivers one message at a time. A
-*probe* is the statement that an idle consumer on PostgreSQL runs every few seconds (`wakeups.py`). Among other things,
-it looks for newer versions.
+On PostgreSQL, an idle consumer looks for newer versions in its idle probe (`wakeups.py`).
 """
 
 from __future__ import annotations
@@ -561,7 +559,8 @@ def _creation(conn: sa.Connection, tables: Sequence[sa.Table], storage: str = ""
 def _storage_changes(conn: sa.Connection, table: sa.Table, storage: str) -> Iterator[Any]:
     """Yield the statement that says how PostgreSQL stores a new table, unless the defaults apply.
 
-    PostgreSQL compresses values of over 2 KB. Its default method takes five times as long as lz4, which not every build has.
+    PostgreSQL compresses values of over 2 KB. Its default method takes five times as long as lz4, which not every build
+    has.
     """
     changes = [f"SET ({storage})"] if storage else []
     binary_columns = [column.name for column in table.c if column.type is BYTES]

@@ -7,7 +7,7 @@ the list as follows:
 ============================================  =========================================================================
 The lane was                                  It returns
 ============================================  =========================================================================
-*closed*, which means skipped or paused       with the first claim after it has opened
+closed (skipped or paused)                    with the first claim after it has opened
 empty                                         with the first claim after a message of it has become ready
 an ordered lane that is held up               when this consumer frees it, and otherwise after `LIFE_PER_LANE_S` for
                                               each such lane, because nothing is written to the lane when it is freed

@@ -4,8 +4,8 @@ With psycopg 3, a connection has a *pipeline* (`pipeline.py`). `submit` only add
 and the whole queue is sent when a reply is needed or the transaction commits. With other drivers, `submit` runs the
 statement at once.
 
-A *body* is a function that `Database` calls with a connection. It may mix `submit` with the methods of its connection;
-the statements run in the order of the calls. See docs/adr/0069.
+A transaction body may mix `submit` with the methods of its connection; the statements run in the order of the calls.
+See docs/adr/0069.
 
 A pipeline also prepares the submitted statements, and the server plans each of them once. A table may be empty at that
 moment and long a second later, so the planner is told to use indexes whatever the size of a table. These settings end
@@ -354,7 +354,8 @@ def _column_parameter(column: sa.Column[Any]) -> sa.BindParameter[Any]:
 def unindexed(column: sa.Column[Any]) -> sa.ColumnElement[Any]:
     """Return a numeric column in a form that no index serves, for a statement that finds its rows by another column.
 
-    While a table is small, all of its indexes seem equally cheap. The plan would keep the wrong one when the table grows.
+    While a table is small, all of its indexes seem equally cheap. The plan would keep the wrong one when the table
+    grows.
     """
     return column + sa.literal_column("0", column.type)
 

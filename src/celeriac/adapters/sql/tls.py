@@ -1,7 +1,7 @@
 """TLS options as arguments of the database drivers.
 
-TLS can be configured in two ways: with Celeriac's *options*, such as ``broker_use_ssl`` or ``ssl_ca_certs``, or with
-the driver's own *parameters*, such as libpq's ``sslmode``. Both may appear in the URL, and they cannot be combined.
+TLS can be configured in two ways: with Celeriac's options, such as ``broker_use_ssl`` or ``ssl_ca_certs``, or with
+the driver's own parameters, such as libpq's ``sslmode``. Both may appear in the URL, and they cannot be combined.
 """
 
 from __future__ import annotations

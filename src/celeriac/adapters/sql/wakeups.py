@@ -1,22 +1,22 @@
 """When an idle consumer claims: after the notifications that fall to it, and when a poll is due.
 
-On PostgreSQL, each new message is announced to all consumers by a notification. A consumer *answers* it by making a
-claim. So that not all of them do, idle consumers form a *rotation* (`rotation.py`), in which each notification *falls
-to* one member. A consumer that cannot rely on notifications *polls*: it claims at short intervals. A *full* consumer
-has no room for more messages, and has called `SqlWakeups.listen` without queues.
+On PostgreSQL, each new message is announced to all consumers by a notification. So that not all of them answer it, idle
+consumers form a rotation (`rotation.py`), in which each notification *falls to* one member. A consumer that cannot rely
+on notifications polls: it claims at short intervals. A consumer that is full, with no room for more messages, has
+called `SqlWakeups.listen` without queues.
 
-While notifications arrive, one rare statement, the *probe*, asks whether anything needs attention without one:
+While notifications arrive, the rare idle probe asks whether anything needs attention without one:
 
-- Is a message ready or due? Then its notification was lost, fell to a dead consumer, or was never sent because the sender
-  stopped after its commit (`commits.py`), and this consumer claims. Each of these faults therefore delays a message by at
-  most the time between two probes.
+- Is a message ready or due? Then its notification was lost, fell to a dead consumer, or was never sent because the
+  sender stopped after its commit (`commits.py`), and this consumer claims. Each of these faults therefore delays a
+  message by at most the time between two probes.
 - Are there messages in lanes in which the last claim has left some (`lanes.py`)? They can become available without a
   notification, so the consumer polls. Messages in lanes that it skips, or that are paused, cause only one claim.
-- Will a lease or a revocation end before the next probe, or were the tables upgraded? If not, the consumer is *quiet*, and
-  leaves out its sweeps. That also holds while it polls or is full.
+- Will a lease or a revocation end before the next probe, or were the tables upgraded? If not, the consumer is quiet,
+  and leaves out its sweeps. That also holds while it polls or is full.
 
-If the probe finds a message although no notification has arrived since the last one, further messages may come in the same
-way. The consumer then *doubts* the notifications, and polls until one arrives or the messages stop coming.
+If the probe finds a message although no notification has arrived since the last one, further messages may come in the
+same way. The consumer then doubts the notifications, and polls until one arrives or the messages stop coming.
 
 See docs/adr/0059 and 0101.
 """

@@ -1,8 +1,8 @@
 """Waiting for results in a SQL database, by notifications where there are any and by polling.
 
-A *watch* is a long-lived wait for the results of many tasks. Each process has an *address*, a random id that it sends
-with its tasks as ``reply_to``. On PostgreSQL, whoever stores a result sends the task id to the channel of that address.
-Notifications can be lost, and a process may wait for a task that another has sent, so a watch always polls too.
+Each process sends its address, a random id, with its tasks as ``reply_to``. On PostgreSQL, whoever stores a result
+sends the task id to the channel of that address. Notifications can be lost, and a process may wait for a task that
+another has sent, so a watch always polls too.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ class SqlWatch:
         self._listener = listener
         self._changed = threading.Condition()
         self._wanted = WatchState()
-        """The watched ids, the *unseen* ones among them that are to be read next, and the changes to report."""
+        """The watched ids, those among them that are to be read next, and the changes to report."""
         self._backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)
         self._pacer = PollPacer(_PAUSE_PER_READ)
         self._poll_at = time.monotonic() + _POLL_FIRST_S

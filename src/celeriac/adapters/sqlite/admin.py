@@ -2,9 +2,7 @@
 
 Each function that takes `conn` is the body of a transaction.
 
-A *letter* is a row of the table ``dead``: a dead letter, a failure that is kept for a retry, or a *parked* message,
-which waits for a worker that knows its task. An *ordered lane* is a part of a queue that delivers one message at a
-time. Its other messages are *blocked*, and deleting its first message *frees* the lane for the next one.
+The letters are the rows of the table ``dead``: dead letters, failures that are kept for a retry, and parked messages.
 """
 
 from __future__ import annotations

@@ -1,15 +1,11 @@
 """Reading and changing the waiting messages of a SQLite store, for the port `Backlog`.
 
-A message's *key* is the microsecond at which it was accepted. Its *rank* sorts it within its queue: the whole part
-encodes the priority, and a fraction identifies its *lane*, a part of the queue (`celeriac.adapters.sqlite.lanes`). An
-*ordered* lane delivers one message at a time, and its other messages are *blocked*.
+A scan goes through a queue in two parts. A position in the scan, which a cursor encodes as text, is the triple (part,
+sort value, key). Each part is sorted by a value of its own:
 
-A scan goes through a queue in two *parts*. A position in the scan, which a cursor encodes as text, is the triple (part,
-place, key). The *place* is the value by which the part is sorted:
-
-- `_DUE_PART` is the table ``due``, and the place is the due time. The table has the delayed messages, and also those
-  whose time has come but which no claim has moved to ``ready`` yet. The latter are reported as ready.
-- `_READY_PART` has the ready and the blocked messages, and the place is the rank.
+- `_DUE_PART` is the table ``due``, and the sort value is the due time. The table has the delayed messages, and also
+  those whose time has come but which no claim has moved to ``ready`` yet. The latter are reported as ready.
+- `_READY_PART` has the ready and the blocked messages, and the sort value is the rank.
 
 Reading starts after a position, so the cursor just before a message has its key minus one.
 """
@@ -340,7 +336,8 @@ def _sample(conn: ClockedConnection, queue: str, state: WaitingState, size: int,
     until = now if state == "ready" else math.inf
 
     found: list[ScannedMessage] = []
-    # `starts` has the sort value from which to read on in each remaining part, and `passed` counts the messages before it.
+    # `starts` has the sort value from which to read on in each remaining part, and `passed` counts the messages before
+    # it.
     passed = 0
     for index in spread(total, size):
         while starts:

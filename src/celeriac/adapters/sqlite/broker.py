@@ -13,7 +13,7 @@ derived from it. Messages survive the death of any process. With ``durability="p
 - `extend` renews the lease, and `sweep` requeues the messages of workers that have died
   (`celeriac.adapters.sqlite.leases`, `celeriac.adapters.sqlite.sweep`).
 
-SQLite cannot tell one process that another has written. After a commit, the broker therefore sends a *wakeup* to the
+SQLite cannot tell one process that another has written. After a commit, the broker therefore sends a wakeup to the
 processes that wait for the affected queues (`celeriac.adapters.sqlite.channels`). They also poll, because a wakeup may
 not reach them, and because none is sent when a delayed message becomes due.
 """

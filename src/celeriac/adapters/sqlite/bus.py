@@ -2,8 +2,8 @@
 
 Nothing is written for a topic without subscribers.
 
-A *channel* is a named pipe or its equivalent, through which a publisher wakes a waiting subscriber
-(`celeriac.adapters.sqlite.channels`). The subscriber then reads the new rows of the table.
+A publisher wakes a waiting subscriber through its channel (`celeriac.adapters.sqlite.channels`). The subscriber then
+reads the new rows of the table.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Wakeup channels, which let a waiting process notice a commit immediately.
 
-A *channel* is a file on which processes listen, and through which others notify them. On POSIX systems it is a named
-pipe. Each queue has one (``q-DIGEST``), and so does each subscriber of the bus (``s-ID``). A channel is *abandoned* if
-its file exists but nobody listens.
+Each queue has a channel (``q-DIGEST``), and so does each subscriber of the bus (``s-ID``). An *abandoned channel* is
+one whose file exists although nobody listens.
 
 The channels are in the *runtime directory*, which is private to this user and database. Wakeups are only an
 optimization: without the directory (another user, a container, a read-only /tmp) waiters poll.

@@ -1,33 +1,31 @@
 """Chord counting in a SQLite store. Each function that takes `conn` is the body of a transaction.
 
-A chord is a group of tasks, the *header*, followed by a task that receives their results. Each chord has a row in the
-table ``chord`` that counts its header results, so adding one costs the same for any chord size. The results themselves
-are in the column ``entry`` of the table ``chord_part``. The *size* of a chord is the number of results that it waits
-for, and the task that adds the last result *completes* it. Expired chords are hidden immediately and removed a few rows
-per write and by each sweep.
+Each chord has a row in the table ``chord`` that counts its header results, so adding one costs the same for any chord
+size. The results themselves are in the column ``entry`` of the table ``chord_part``. Expired chords are hidden
+immediately and removed a few rows per write and by each sweep.
 
 When a chord completes, `_RESULTS` is appended to the id of its row, and that row expires together with the results. A
 new row under the original id remembers which task completed the chord.
 
-A chord that has all its results is *held* if one of them is a failure that can be retried: it keeps the results for
-that retry. A hold adds one to the chord's size, so that no further result completes it. Retrying a task *withdraws* its
-failure from the count, and the hold ends when no failure is left.
+A chord that has all its results becomes resumable if one of them is a failure that can be retried: it keeps the results
+for that retry. That adds one to the chord's size, so that no further result completes it. Retrying a task withdraws its
+failure from the count, and the chord reopens when no failure is left.
 
-The storage of held chords has to be bounded. Each hold is therefore written to a log with an *offset*, which is the
-running total of the bytes of the results of all holds so far. Once the total is `FailureLimits.bytes_max` past the
-offset of a hold, its chord is dropped. The log is stored as if it were a chord, with the id `RESUMABLE_LOG_ID`.
+The storage of resumable chords has to be bounded. Each is therefore written to a log with an offset, which is the
+running total of the bytes of the results of all entries so far. Once the total is `FailureLimits.bytes_max` past the
+offset of a chord, that chord is dropped. The log is stored as if it were a chord, with the id `RESUMABLE_LOG_ID`.
 
-Besides the header tasks, the table ``chord_part`` has *marks*. These are rows for bookkeeping, which have no ``entry``
-and put the other columns to different uses:
+Besides the header tasks, the table ``chord_part`` has *chord marks*. These are rows for bookkeeping, which have no
+``entry`` and put the other columns to different uses:
 
 ===============  ==================  =========================================  ====================================
 kind of row      ``chord``           ``task_id``                                ``position``
 ===============  ==================  =========================================  ====================================
 header task      key of the chord    id of the task                             index of the task in the header
 mark of failure  key of the chord    `_FAILED` + id of the failed task          seconds for which it can be retried
-mark of hold     key of the chord    `_RESUMABLE` + id of the task that completed    offset of the hold
-                                     the chord, and so began the hold
-mark in the log  key of the log      offset of a hold, as text                  key of the held chord
+resumable mark   key of the chord    `_RESUMABLE` + id of the task that         offset of the chord in the log
+                                     completed the chord
+mark in the log  key of the log      offset of a chord, as text                 key of the resumable chord
 ===============  ==================  =========================================  ====================================
 """
 
@@ -70,7 +68,8 @@ from celeriac.adapters.sqlite.store import StoreHandle
 # Each write removes more expired rows than it can add, so that they never accumulate.
 _REMOVE_WITH_EACH_WRITE = 4
 _LIFE = "expires_at=:wall + :ttl, expires_monotonic=:mono + :ttl, boot_id=:boot"
-# `size` is the registered size of the header. `extra_size` counts the tasks that were added later, and one if it is resumable.
+# `size` is the registered size of the header. `extra_size` counts the tasks that were added later, and one if it is
+# resumable.
 _FIND = f"select key, size + extra_size, counted, completed_by, {ALIVE} from chord where id=:id"  # noqa: S608 - our own text, here and below
 _NEW = "insert into chord(id, completed_by, expires_at, expires_monotonic, boot_id) values(:id, :task, :wall + :ttl, :mono + :ttl, :boot)"
 # Ends a chord: without an id it is no longer found, and it counts as expired. `remove_expired` deletes its rows later.
@@ -214,8 +213,8 @@ def _add_header_task(conn: ClockedConnection, group_id: str, task_id: str, expir
 def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedHeader | None:
     """Count a header result. If this task completed the chord, return the key to pass to `_read_results`.
 
-    The results of a resumable chord are returned instead of its key, because a retry may change them after this transaction.
-    None means that the task has not completed the chord.
+    The results of a resumable chord are returned instead of its key, because a retry may change them after this
+    transaction. None means that the task has not completed the chord.
     """
     now = clocks(conn)
     results_id = part.group_id + _RESULTS
@@ -230,8 +229,8 @@ def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedH
     is_new = _count(conn, row, part, now)
     remove_expired(conn, now)
 
-    # The task that completed a resumable chord has to fail the chord's body, and may run again before it has done so. Such a
-    # repeated run is recognized by the task's id in the `_RESUMABLE` mark, and gets all results again.
+    # The task that completed a resumable chord has to fail the chord's body, and may run again before it has done so.
+    # Such a repeated run is recognized by the task's id in the `_RESUMABLE` mark, and gets all results again.
     has_become_resumable = not is_new and _first_mark(conn, row, _RESUMABLE) == _RESUMABLE + part.task_id
     keep_s = _keep_s(conn, row) if is_full(row.size, row.counted) else 0.0
     outcome = chord_outcome(row.size, row.counted, keep_s=keep_s, has_become_resumable=has_become_resumable)
@@ -273,7 +272,9 @@ def _keep_s(conn: ClockedConnection, row: _Row) -> float:
     return float(conn.execute(_KEEP_S, {"key": row.key, "mark": _FAILED}).fetchone()[0])
 
 
-def _make_resumable(conn: ClockedConnection, row: _Row, part: HeaderResult, keep_s: float, now: Clocks) -> CompletedHeader:
+def _make_resumable(
+    conn: ClockedConnection, row: _Row, part: HeaderResult, keep_s: float, now: Clocks
+) -> CompletedHeader:
     """Make a failed chord resumable, and return its results. The oldest such chords are dropped if there is no room."""
     completed = _read_results(conn, row.key)
     ttl_s = resumable_ttl_s(keep_s)
@@ -357,16 +358,19 @@ def _withdraw_failures(
 
     if reopens(failures):
         conn.execute(_RENEW, {**now, **key, "ttl": REOPENED_CHORD_TTL_S})
-    # If the task that made the chord resumable is retried, its next run must not count as a repetition, so the mark loses its id.
+    # If the task that made the chord resumable is retried, its next run must not count as a repetition, so the mark
+    # loses its id.
     if resumable_mark is not None and resumable_mark.removeprefix(_RESUMABLE) in failed:
-        conn.execute("update chord_part set task_id=? where chord=? and task_id=?", (_RESUMABLE, row.key, resumable_mark))
+        conn.execute(
+            "update chord_part set task_id=? where chord=? and task_id=?", (_RESUMABLE, row.key, resumable_mark)
+        )
     for task_id in failed:
         _withdraw(conn, row, task_id)
     return failures
 
 
 def _withdraw(conn: ClockedConnection, row: _Row, task_id: str) -> bool:
-    """Remove a task's result if it is a failure, and return whether it is. Removing the last failure reopens the chord."""
+    """Remove a task's result if it is a failure, and return whether it is. Removing the last one reopens the chord."""
     key = {"key": row.key}
     if not conn.execute(_UNMARK, {**key, "mark": _FAILED + task_id}).rowcount:
         return False

@@ -4,17 +4,14 @@
 settlements in its own. Every function that takes `conn` runs inside the caller's transaction. `decode_deliveries` is
 called after the commit, so that the writer lock is not held while the messages are decoded.
 
-The state of a message is a small row in one of several tables (`celeriac.adapters.sqlite.schema`). A claim first
-*promotes* the delayed messages that have become due, by moving their rows from ``due`` to ``ready``. It then moves rows
-from ``ready`` to ``claimed``, in the order of their rank and key. The *rank* encodes the priority, with the lowest rank
-delivered first. The *key* identifies the message, and grows in the order of publishing.
+A claim first promotes the delayed messages that have become due, by moving their state rows from ``due`` to ``ready``.
+It then moves rows from ``ready`` to ``claimed``, in the order of their rank and key.
 
 Two things change that order:
 
-- A queue may be divided into *lanes*, which have ranks of their own (`celeriac.adapters.sqlite.lanes`). Within a
+- A queue may be divided into lanes, which have ranks of their own (`celeriac.adapters.sqlite.lanes`). Within a
   priority, a claim alternates between the messages without a lane and the lanes, which get equal shares of their half.
-  An *ordered* lane delivers one message at a time. Its first message counts as one without a lane, and of those the
-  oldest goes first.
+  The first message of an ordered lane counts as one without a lane, and of those the oldest goes first.
 - A message is *starved* if higher priorities have kept it waiting for long. From time to time one such message is
   claimed ahead of the others (see `StarvationCheck`).
 """
@@ -252,8 +249,8 @@ def _read_priority(
 ) -> list[TakenRow]:
     """Read up to `limit` messages of one priority, plain and keyed ones alternately.
 
-    *Keyed* messages are those in lanes that are not ordered. *Plain* ones are those without a lane and, with
-    `has_ordered`, the first messages of ordered lanes. Each of these two *sides* gets half of `limit`, and also the
+    Keyed messages are those in lanes that are not ordered. Plain ones are those without a lane and, with
+    `has_ordered`, the first messages of ordered lanes. Each of these two sides gets half of `limit`, and also the
     room that the other side leaves unused.
     """
     sides = turns.sides[queue, priority]

@@ -1,9 +1,9 @@
 """A connection to a SQLite store, with path validation, locking, fork handling and error translation.
 
-Each write transaction first takes the writer lock, which is a file lock. SQLite's busy handler sleeps in growing intervals,
-so on a busy database an unlucky writer waits for a second and the WAL is never reset. Writers that wait for a file lock
-are served within milliseconds. A program that ignores this lock, such as the sqlite3 shell, is still serialized by
-SQLite itself.
+Each write transaction first takes the writer lock, which is a file lock. SQLite's busy handler sleeps in growing
+intervals, so on a busy database an unlucky writer waits for a second and the WAL is never reset. Writers that wait for
+a file lock are served within milliseconds. A program that ignores this lock, such as the sqlite3 shell, is still
+serialized by SQLite itself.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The failures and dead letters of a SQLite store.
 
-Both are rows of ``dead``, and are called *letters* here. Letters with the same task, exception and line form a *group*.
-Triggers keep the counts per group and per queue. The *position* of a letter is the microsecond of its burial, made
-unique. It orders the letters, and is the cursor for paging.
+Both are rows of ``dead``. Letters with the same task, exception and line form a group. Triggers keep the counts per
+group and per queue. The position of a letter is the microsecond of its burial, made unique. It orders the letters, and
+is the cursor for paging.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Group commit: threads that publish at the same time share one transaction.
 
-One thread at a time writes, and is called the *leader*. Threads that want to publish meanwhile put their batches into a
-list and wait for the leader's lock. The next thread that gets the lock commits the waiting batches together, so the
-others usually find that their messages are already stored.
+One thread at a time writes, and is called the *commit leader*. Threads that want to publish meanwhile put their batches
+into a list and wait for the leader's lock. The next thread that gets the lock commits the waiting batches together, so
+the others usually find that their messages are already stored.
 """
 
 from __future__ import annotations

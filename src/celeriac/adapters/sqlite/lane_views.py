@@ -1,11 +1,10 @@
 """The part through which nodes skip the lanes of a SQLite store, and tools describe and pause them.
 
-A *lane* is a part of a queue, such as the messages of one tenant. It has no row of its own. Instead, the column
-``rank`` of each message has a whole part, which encodes the priority, and a *fraction*, which is a digest of the lane's
-name. So ``rank % 1`` identifies the lane, and a lane with messages of several priorities has several ranks.
+A lane has no row of its own. Instead, the fraction of each message's rank, ``rank % 1``, identifies the lane, and a
+lane with messages of several priorities has several ranks.
 
-An *ordered* lane delivers one message at a time. All its messages are listed in the table ``ordered``, where all but
-the first are *blocked*. `celeriac.adapters.sqlite.lanes` has the details.
+All messages of an ordered lane are listed in the table ``ordered``, where all but the first are blocked.
+`celeriac.adapters.sqlite.lanes` has the details.
 """
 
 from __future__ import annotations

@@ -1,24 +1,19 @@
-"""Lanes in a SQLite store.
+"""Lanes in a SQLite store. Claims serve the lanes of a priority in turn.
 
-A *lane* is a part of a queue, such as the messages of one tenant. Claims serve the lanes of a priority in turn.
+The parameters named `priority` below are whole ranks. A lane is identified by the fraction of the rank, a digest of its
+name. The primary key of ``ready`` thus sorts by priority, lane and position, and every state row carries the lane. Two
+lanes with the same digest (one pair in 2**49) count as one.
 
-Each message has a *state row*, in a table such as ``ready`` or ``claimed``, with its *rank*. The *whole rank* is the
-whole part of that number, and encodes the priority: 0 is delivered first. The parameters named `priority` below are
-whole ranks. The rank of a message in a lane also has a *fraction*, which is a digest of the lane's name. The primary
-key of ``ready`` thus sorts by priority, lane and position, and every state row carries the lane. Two lanes with the
-same digest (one pair in 2**49) count as one.
+Ordered lanes have the whole rank `ORDERED`, which no priority has. Only the first message of each has a state row. The
+others wait in ``ordered``, where a claim never looks, and a trigger moves the next one when the first is deleted or
+buried.
 
-An *ordered* lane delivers one message at a time. Ordered lanes have the whole rank `ORDERED`, which no priority has.
-Only the first message of each has a state row. The others wait in ``ordered``, where a claim never looks, and a trigger
-moves the next one when the first is deleted or buried.
+Within a priority, claims alternate between two sides. The keyed side has the lanes that are not ordered. The
+plain side has the messages without a lane, and the first messages of the ordered lanes.
 
-Within a priority, claims alternate between two *sides*. The *keyed* side has the lanes that are not ordered. The
-*plain* side has the messages without a lane, and the first messages of the ordered lanes.
-
-A *lease owner* is one open broker object that claims messages. It can *skip* lanes, which leaves them out of its own
-claims, whereas a *paused* lane is left out by all owners. An owner that skips many lanes keeps a *shortlist* of the
-others, so that it does not pass them all in each claim. The table ``lane_entry`` tells it which lanes have become ready
-since.
+A lease owner can skip lanes, which leaves them out of its own claims, whereas a paused lane is left out by all owners.
+An owner that skips many lanes keeps a shortlist of the others, so that it does not pass them all in each claim. The
+table ``lane_entry`` tells it which lanes have become ready since.
 
 The functions run inside the caller's transaction.
 """

@@ -1,11 +1,11 @@
 """Lease owners in a SQLite store: their leases, and the file locks that reveal their death.
 
-A *lease owner* is one open broker object that claims messages. Its row in the table ``node`` holds the lease for all of
-its claims, on a monotonic clock. A *sweep* requeues the claims of owners that are gone, and deletes their rows.
+A lease owner's row in the table ``node`` holds the lease for all of its claims, on a monotonic clock. A sweep requeues
+the claims of owners that are gone, and deletes their rows.
 
-A worker's node also calls `SqliteLeaseOwner.register_owner`, which locks a *region* of the *nodes file*,
-``<database>-nodes``. The kernel releases that lock as soon as the process dies, so a sweep need not wait for the lease
-to end. The region holds the slot table, which records the message that each of the owner's children is running.
+A worker's node also calls `SqliteLeaseOwner.register_owner`, which locks a region of the nodes file. The kernel
+releases that lock as soon as the process dies, so a sweep need not wait for the lease to end. The slot table in the
+region records the message that each of the owner's children is running.
 """
 
 from __future__ import annotations
@@ -199,8 +199,8 @@ class SqliteLeaseOwner:
     def is_registered(self) -> bool:
         """Return False if the nodes file was replaced, so that other processes no longer see this owner's lock.
 
-        A missing file counts as registered: it either returns with its directory or is recreated by the next process that
-        checks.
+        A missing file counts as registered: it either returns with its directory or is recreated by the next process
+        that checks.
         """
         if self._lock_fd < 0:
             return True

@@ -3,14 +3,14 @@
 Datagrams only shorten the wait. A result is committed before it is sent and waiters also poll the database, so a lost,
 duplicated or unsent datagram causes nothing but a delay.
 
-A waiting process has a socket named ``r-ADDRESS``, and sends that *address* as the `reply_to` of its tasks. A datagram
+A waiting process has a socket named ``r-ADDRESS``, and sends that address as the `reply_to` of its tasks. A datagram
 carries either whole records, or only task ids, whose records the waiter then reads from the database. The flag
 `all_stored` says whether the store has written all records of a batch. If it is False, the store may have kept an
 earlier SUCCESS in place of one of them, so only ids are sent.
 
-A thread waits either in one call of `SqliteResultListener.wait`, or through a *watch* (`SqliteWatch`), which follows
-many tasks for a long time. A task may wait too, and its time limit can raise an exception at any instruction. The
-*shield* defers such an exception while the lists of waiters are changed (`celeriac._core.model.runs.shield`).
+A thread waits either in one call of `SqliteResultListener.wait`, or through a watch (`SqliteWatch`), which follows many
+tasks for a long time. A task may wait too, and its time limit can raise an exception at any instruction. The shield
+defers such an exception while the lists of waiters are changed (`celeriac._core.model.runs.shield`).
 """
 
 from __future__ import annotations

@@ -2,13 +2,11 @@
 
 Each function runs inside the caller's transaction. Wherever possible, one statement handles a whole batch.
 
-A message is a row of ``message`` with its bytes, and a *state row* in one of ``ready``, ``due`` (delayed), ``claimed``
-and ``dead``. Its *key* is the microsecond at which it was accepted, made unique. A *receipt* is the key and the attempt
-number of one claim, and `node` is the id of the broker object that holds the claim.
+A receipt consists of the message key and the attempt number of one claim, and `node` is the id of the broker object
+that holds the claim.
 
-The *rank* sorts the messages of a queue. Its whole part encodes the priority, and a fraction identifies a *lane*, which
-is a part of the queue. In an *ordered* lane, only the first message has a state row, and the others wait in the table
-``ordered`` (`celeriac.adapters.sqlite.lanes`).
+In an ordered lane, only the first message has a state row, and the others wait in the table ``ordered``
+(`celeriac.adapters.sqlite.lanes`).
 """
 
 from __future__ import annotations
@@ -285,7 +283,7 @@ def insert_stored(conn: ClockedConnection, queues: QueueIds, stored: StoredMessa
 def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bury, buried_at: float) -> None:
     """Add the state row of a dead letter, a failure or a parked message.
 
-    Unless it is parked, it gets a *position*, which is the unique microsecond of its burial, and a *group*, which it
+    Unless it is parked, it gets a position, which is the unique microsecond of its burial, and a group, which it
     shares with others that have the same task and error.
     """
     data = _data_of(conn, key)
@@ -323,7 +321,7 @@ def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bur
 def _next_position_and_group(conn: ClockedConnection, now: float, task: str, verdict: Bury) -> tuple[int, str]:
     """Return a position after all earlier ones, and the letter's group.
 
-    If the letter would need a new group and there are already `GROUPS_MAX`, it goes into a shared *mixed* group.
+    If the letter would need a new group and there are already `GROUPS_MAX`, it goes into a shared mixed group.
     """
     conn.execute(
         "insert into meta(name, value) values('dead_position', ?) "

@@ -3,18 +3,16 @@
 A message's key is the microsecond at which it was accepted, or the largest existing key plus one if that is larger.
 Keys therefore grow in publishing order and serve as timestamps, without a counter.
 
-A message's bytes are written once, to the table ``message``. Its mutable state is a small *state row* in exactly one of
-these tables:
+A message's bytes are written once, to the table ``message``. Its state row is in exactly one of these tables:
 
 - ``ready`` has the messages that can be claimed.
 - ``due`` has the delayed messages. They stay there, also after their due time, until a claim moves them to ``ready``.
-- ``claimed`` has the messages that a worker holds. Its column ``node`` names the *lease owner*, which is one open
-  broker object with a row in the table ``node``.
-- ``dead`` has the dead letters, the failures that are kept for a retry, and the *parked* messages, which wait for a
-  worker that knows their task.
+- ``claimed`` has the messages that a worker holds. Its column ``node`` names the lease owner, which has a row in the
+  table ``node``.
+- ``dead`` has the dead letters, the failures that are kept for a retry, and the parked messages.
 
-An *ordered lane* is a part of a queue that delivers one message at a time. All its messages have a row in ``ordered``,
-and only the first has a state row too. The others are *blocked*, and triggers unblock the next when the first is gone.
+All messages of an ordered lane have a row in ``ordered``, and only the first has a state row too. The others are
+blocked, and triggers unblock the next when the first is gone.
 
 In a state row, ``attempt`` counts the claims of the message so far, and ``crashes`` the crashes during its runs. The
 run history (``history``) counts the runs that ended without an outcome. It rarely changes, so it is stored with the

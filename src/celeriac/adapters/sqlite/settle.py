@@ -9,9 +9,8 @@ them in bulk. It raises `StaleReceipt` if the worker has lost one of the claims,
 that case, and for any other batch, the broker runs `settle_each`, which handles one settlement at a time and leaves out
 those whose claims are lost.
 
-An *ordered lane* is a part of a queue that delivers one message at a time. Settling its first message may *free* the
-lane, so that its next message becomes ready and consumers have to be woken. A retry of that first message instead takes
-over its position in the lane.
+Settling the first message of an ordered lane may free the lane, and then consumers have to be woken. A retry of that
+first message instead takes over its position in the lane.
 """
 
 from __future__ import annotations

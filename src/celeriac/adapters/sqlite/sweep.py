@@ -1,9 +1,8 @@
 """Maintenance of a SQLite store: requeues the claims of dead owners and removes expired rows.
 
-An *owner* is one open broker object that claims messages, usually that of a worker's node. It is *lost* if its process
-is dead or its lease has expired. A node locks a *region* of the file ``<database>-nodes``, which `fd` refers to below.
-A free lock shows that the node is dead, and the slot table in the region shows which of its messages were running
-(`celeriac.adapters.sqlite.leases`).
+A lease owner, usually a worker's node, is lost if its process is dead or its lease has expired. `fd` below is the
+descriptor of the nodes file. A free lock on a region shows that its node is dead, and the slot table in the region
+shows which of its messages were running (`celeriac.adapters.sqlite.leases`).
 
 One process sweeps at a time, under a lock on the same file.
 """
@@ -230,7 +229,7 @@ def remove_owner(conn: ClockedConnection, node: int, running: Collection[int]) -
         if row is not None:
             conn.execute("delete from claimed where key=?", (key,))
             state = StateRow(*row)
-            messages_sql.release(conn, key, state, _PAUSE_AFTER_CRASH_S.get(state.crashes, 0.0))
+            messages_sql.requeue(conn, key, state, _PAUSE_AFTER_CRASH_S.get(state.crashes, 0.0))
 
     conn.execute(
         "insert into ready(queue, rank, key, attempt, crashes) "

@@ -1,8 +1,7 @@
 """Bootsteps, and the blueprint that orders, starts and stops them. Users import these from `celeriac.bootsteps`.
 
-A *bootstep*, here just *step*, is Celery's way for an application to add a component of its own to a worker. A worker
-has two sets of bootsteps, each in a *blueprint*: ``app.steps["worker"]`` and ``app.steps["consumer"]``. The methods of a
-bootstep get the *parent* of their set, which is the worker or the consumer object of
+A worker has two sets of bootsteps, each in a *blueprint*: ``app.steps["worker"]`` and ``app.steps["consumer"]``. The
+methods of a bootstep get the *parent* of their set, which is the worker or the consumer object of
 `celeriac.worker.bootsteps.controller`.
 """
 
@@ -51,7 +50,7 @@ class Step:
     label: str | None = None
     """A short name for log lines and graphs. Defaults to the last part of `name`."""
     requires: Collection[Any] = ()
-    """The bootsteps that start before this one and stop after it, as classes or dotted names. They are added as needed."""
+    """The bootsteps that start before this one and stop after it, as classes or dotted names. Added as needed."""
     last: bool = False
     """Whether the bootstep starts after all bootsteps without this flag."""
     enabled: bool = True
@@ -153,8 +152,8 @@ def requirements_of(bootstep: type[Step]) -> list[Any]:
 def resolve_bootsteps(given: Iterable[Any], where: str) -> dict[type[Step], list[type[Step]]]:
     """Return the given bootsteps and all that they require in starting order, each with its direct requirements.
 
-    Built-in bootsteps are left out. Independent bootsteps are ordered by name. `where` names the source of the bootsteps in error
-    messages, such as ``app.steps["worker"]``.
+    Built-in bootsteps are left out. Independent bootsteps are ordered by name. `where` names the source of the
+    bootsteps in error messages, such as ``app.steps["worker"]``.
 
     Raises:
         ImproperlyConfigured: An entry is not a bootstep, or bootsteps require each other.

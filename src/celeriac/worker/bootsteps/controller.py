@@ -2,8 +2,7 @@
 
 Code that is written for Celery expects its objects ``worker`` and ``consumer``, with attributes such as ``qos``,
 ``heart`` and ``gossip``. The classes here offer those names, but claim and run no tasks themselves. They pass each
-request on to the running node, through `NodeAccess`. The *steps* in this module are bootsteps, the components that an
-application adds to a worker.
+request on to the running node, through `NodeAccess`.
 """
 
 from __future__ import annotations
@@ -127,7 +126,9 @@ class WorkController(MissingAttributeHints):
         self.notifier = TaskNotifier(self.config, tasks, self.consumer)
         # A bootstep that requires Celery's bootstep `Gossip` makes the node listen to the events of other workers.
         if any(
-            built_in_name(entry) == "Gossip" for bootstep in self.consumer.steps for entry in requirements_of(type(bootstep))
+            built_in_name(entry) == "Gossip"
+            for bootstep in self.consumer.steps
+            for entry in requirements_of(type(bootstep))
         ):
             self.config = replace(self.config, events=replace(config.events, gossip=True))
 

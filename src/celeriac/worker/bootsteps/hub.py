@@ -3,7 +3,7 @@
 Bootsteps, timers, custom remote commands, message callbacks and the node's signals all run on this thread, one at a
 time. Code that blocks it delays only other user code: no other thread of the node waits for it while tasks are held.
 
-The event loop of this thread is called the *hub*, as in Celery. It is separate from the node's own loop.
+The event loop of this thread is what Celery calls the hub. It is separate from the node's own loop.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Starting and stopping of a node's user components, and the signals about its life.
 
-The *user components* are an application's bootsteps (here just *steps*), custom remote commands and signal receivers.
-They all run on the node's thread for user code, whose event loop is the *hub*.
+The *user components* are an application's bootsteps, custom remote commands and signal receivers. They all run on the
+node's thread for user code (`celeriac.worker.bootsteps.hub`).
 
-Worker bootsteps start first, then consumer bootsteps; the node takes tasks after `worker_ready`. When a shutdown begins, the consumer
-bootsteps stop. The worker bootsteps stop after the last task, and `worker_shutdown` is sent last.
+Worker bootsteps start first, then consumer bootsteps; the node takes tasks after `worker_ready`. When a shutdown
+begins, the consumer bootsteps stop. The worker bootsteps stop after the last task, and `worker_shutdown` is sent last.
 """
 
 from __future__ import annotations

@@ -1,13 +1,11 @@
 """The state that a child keeps for running tasks: one `ProcessEnv`, and one `ExecutionSlot` for each slot.
 
-A *run* is one execution of a task, and a *slot* is a child's capacity for one run at a time. A prefork child has one
-slot, and a child with threads or coroutines has many. `celeriac.worker.child.main` sets this state up when the child
-starts, and `celeriac.worker.child.execute` uses it for every job that the node sends.
+A prefork child has one slot, and a child with threads or coroutines has many. `celeriac.worker.child.main` sets this
+state up when the child starts, and `celeriac.worker.child.execute` uses it for every job that the node sends.
 
-The slot is also where an *interrupt* reaches a task. An interrupt is the exception that stands for a time limit, a
-termination or a shutdown. It can arrive at any moment, but must be raised only in the task's body, because it could
-otherwise leave an outcome half encoded. The slot knows how far the current run has come, so it can keep an interrupt
-that arrives before the body, and ignore one that arrives after it.
+The slot is also where an interrupt reaches a task. An interrupt can arrive at any moment, but must be raised only in
+the task's body, because it could otherwise leave an outcome half encoded. The slot knows how far the current run has
+come, so it can keep an interrupt that arrives before the body, and ignore one that arrives after it.
 """
 
 from __future__ import annotations
@@ -76,7 +74,7 @@ class ProcessEnv:
         self.deferred: DeferredParts | None = None
         """The results of chord members that this child has left to its node to count, or None if it leaves none.
 
-        A result is *counted* when the result store adds it to those of its chord. The node can do that in batches.
+        To count a result, the result store adds it to those of its chord. The node can do that in batches.
         """
         self.header_values: dict[str, object] | None = None
         """In eager mode, the results of a chord's header tasks if they are passed on unserialized, and else None."""

@@ -1,38 +1,33 @@
 """The execution of one job in a child, from the task message to the encoded outcome.
 
-A *job* is a message that the node has claimed and sent to this child. The child's main loop passes it to a `JobSlot`,
-and gets back a `JobResult`. That holds what the node will commit: the result records, the *follow-ups* (new messages,
-such as a retry or the next step of a chain), and the *verdict*, which says whether the message is acknowledged,
-requeued or made a dead letter. A job goes through these stages:
+The child's main loop passes each job to a `JobSlot`, and gets back a `JobResult`. That holds what the node will commit:
+the result records, the follow-ups and the verdict. A job goes through these stages:
 
 1. `_begin` decodes the message, and creates the `Run` and its `OutcomeBuilder`.
-2. `_prepare_run` asks the task's *interceptors* whether the body may run. An interceptor is the object through which a feature, such
-   as unique, durable or atomic tasks, takes part in a run (`celeriac.worker.child.interceptors`). The function then reads the
-   workflow that follows the task, and reports the start.
+2. `_prepare_run` asks the task's interceptors whether the body may run (`celeriac.worker.child.interceptors`). The
+   function then reads the workflow that follows the task, and reports the start.
 3. `_carry_out` sends the signals, and calls the body and its hooks through `celeriac._core.execution.body`.
 4. The builder encodes the outcome (`celeriac.worker.child.outcome`), and the interceptors are told of it.
-5. A durable task may be waiting in `durable.call` for this task, which is then a *member* of the call.
-   `_end_member` stores its outcome for the waiting task.
+5. A durable task may be waiting in `durable.call` for this task, as a member of that call. `_end_member` stores its
+   outcome for the waiting task.
 
 `perform` goes through these stages on the calling thread, and `perform_async` on an event loop. There are three
 variations:
 
-- A job may come with a *final state*, which the node has decided after a crash, a hard time limit or a revocation. A
-  interceptor can also decide one. The child then runs the *failure path*: it skips the body, calls the hooks and error
+- A job may come with a final state, which the node has decided after a crash, a hard time limit or a revocation. An
+  interceptor can also decide one. The child then runs the failure path: it skips the body, calls the hooks and error
   callbacks, and records that state.
-- A *plain* job uses no special feature (`celeriac._core.engine.plain`). Unless it runs on an event loop, it normally
-  skips the interceptors, and its headers are decoded only if something reads them. For a *series* of short plain jobs of one
-  task (`celeriac._core.pools.prefork`), `JobSlot.plan_series` also reads the task's options only once.
+- Unless a plain job (`celeriac._core.engine.plain`) runs on an event loop, it normally skips the interceptors, and its
+  headers are decoded only if something reads them. For a series of short plain jobs of one task
+  (`celeriac._core.pools.prefork`), `JobSlot.plan_series` also reads the task's options only once.
 - The job of a periodic task is enclosed by the checks in `celeriac.worker.child.ticks`, which drop a run that was sent
   twice or would overlap with the previous one.
 
 Several functions take the `history` of a message: one integer that encodes how often its task was started before
-without an outcome, and why (`celeriac._core.model.marks.attempts`). It is 0 for a first run. A task is *linked* if its
-message may have callbacks, a chain or a chord, which make up its workflow.
+without an outcome, and why (`celeriac._core.model.marks.attempts`). It is 0 for a first run.
 
 The following table shows what becomes of the message for each outcome. The options are Celery's. "Not counted" means
-that the run does not count towards the crash limit, and a *parked* message is kept out of its queue for a worker that
-can run it.
+that the run does not count towards the crash limit.
 
 | outcome | `acks_late` unset or True | `acks_late=False` (acknowledged at start) |
 |---|---|---|
@@ -141,7 +136,8 @@ The compatibility package installs the function when ``celery.app.trace`` is imp
 class _AdmittedRun(Struct, frozen=True):
     """A run that its interceptors have allowed to start, as `_begin` returns it.
 
-    The interceptors are kept here and not in the builder, because they refer to the builder and would form a reference cycle.
+    The interceptors are kept here and not in the builder, because they refer to the builder and would form a reference
+    cycle.
     """
 
     builder: OutcomeBuilder
@@ -307,7 +303,8 @@ async def perform_async(
     has_blocking_interceptors = (
         task is not None and cast("InterceptorSource", task._celeriac).has_blocking_interceptors()
     )
-    # For a repeated delivery, an interceptor looks up whether the earlier run has stored its outcome for a durable caller.
+    # For a repeated delivery, an interceptor looks up whether the earlier run has stored its outcome for a durable
+    # caller.
     may_have_ended_member = history and _is_linked(message, slot.env)
 
     # A *watched* message is part of a replacement whose end other calls wait for, and has an interceptor for that too.
@@ -577,8 +574,8 @@ class JobSlot(ExecutionSlot):
         Return the run time if the body has succeeded and nothing is left to do. Otherwise return the value to pass to
         `_carry_out` as `ended`: the outcome, the exception that `execute` has raised, or None if the body has not run.
 
-        This is the only other way to end a synchronous run, so it must leave to `_carry_out` whatever that would act on.
-        Without it, an empty task takes 7% more instructions.
+        This is the only other way to end a synchronous run, so it must leave to `_carry_out` whatever that would act
+        on. Without it, an empty task takes 7% more instructions.
         """
         self.run = run
         if self.early is not None:
@@ -759,8 +756,9 @@ def _attempt_number(policy: TaskPolicy, history: int) -> int:
 def _prepare_run(delivery: DeliveredCall, final_state: FinalState | None) -> _AdmittedRun | JobResult:
     """Ask the interceptors, give a run its signals and workflow, and report its start.
 
-    The job's result is returned instead if the body is not to run: an interceptor has ended the job, the workflow cannot be
-    read, or the node or an interceptor has decided a final state. Each interceptor is given the final state of the one before it.
+    The job's result is returned instead if the body is not to run: an interceptor has ended the job, the workflow
+    cannot be read, or the node or an interceptor has decided a final state. Each interceptor is given the final state
+    of the one before it.
     """
     builder = delivery.builder
     interceptors = cast("InterceptorSource", builder.run.task._celeriac).run_interceptors(delivery, final_state)

@@ -1,8 +1,8 @@
 """Finding the stack of one job among the threads, greenlets and coroutines of a child, while they keep running.
 
 For the remote command ``stack``, the node asks a child where one of its jobs is. It names the job by its number, `seq`.
-The child finds the *slot*, the object that is running that job, and then has to find the Python frames that belong to
-the slot. A slot runs its job inside a method named ``perform``, so its frames are those from that method's frame on.
+The child finds the `JobSlot` that is running that job, and then has to find the Python frames that belong to the slot.
+A slot runs its job inside a method named ``perform``, so its frames are those from that method's frame on.
 
 A coroutine task may also have *thread calls*: functions that it runs on other threads, as with `asyncio.to_thread`.
 Each of them runs inside a method ``perform`` too, and is found in the same way.

@@ -2,15 +2,12 @@
 
 Some features have to consult a store before a message runs. An equal call may already have the outcome, another worker
 may hold the journal of a durable task, and an atomic task may have committed before its process died. Each of these
-features has a `RunInterceptor` in its module ``interceptor.py``. `celeriac.worker.child.execute` gets the interceptors of a delivery from
-its task, and calls them at the same points of every run without knowing which features they belong to.
+features has a `RunInterceptor` in its module ``interceptor.py``. `celeriac.worker.child.execute` gets the interceptors
+of a delivery from its task, and calls them at the same points of every run without knowing which features they belong
+to.
 
-A *job* is one delivery of a message to a child, and its `JobResult` is what the node commits for it. A *final state* is
-a state, such as FAILURE after a crash, that is recorded for a call without running its body.
-
-A *plain* job, which uses no special feature (`celeriac._core.engine.plain`), has no interceptors. The checks of a periodic
-task (`TickInterceptor`) are not a `RunInterceptor`, because they begin before the message is decoded, and also enclose a job that
-has no run.
+A plain job (`celeriac._core.engine.plain`) has no interceptors. The checks of a periodic task (`TickInterceptor`) are
+not a `RunInterceptor`, because they begin before the message is decoded, and also enclose a job that has no run.
 """
 
 from __future__ import annotations
@@ -80,11 +77,12 @@ class RunInterceptor(Protocol):
         """Decide what becomes of the delivery.
 
         Args:
-            final_state: The state that the node or an earlier interceptor has given the call, or None if its body is to run.
+            final_state: The state that the node or an earlier interceptor has given the call, or None if its body is to
+                run.
 
         Returns:
-            None to run the body, or the final state to record instead; the next interceptor is given either. A `JobResult`
-            ends the job, and no further interceptor is asked.
+            None to run the body, or the final state to record instead; the next interceptor is given either. A
+            `JobResult` ends the job, and no further interceptor is asked.
         """
         ...
 
@@ -114,7 +112,7 @@ class RunInterceptor(Protocol):
 
 
 class InterceptorSource(Protocol):
-    """The members of `task._celeriac` through which a child gets the interceptors, since it cannot import the features."""
+    """The members of `task._celeriac` through which a child gets the interceptors, as it cannot import features."""
 
     def run_interceptors(self, delivery: DeliveredCall, final_state: FinalState | None) -> Sequence[RunInterceptor]:
         """Return the interceptors of a delivery, in the order in which they decide."""

@@ -1,19 +1,18 @@
 """The entry point of a child, which sets up its process and then runs jobs until the node tells it to exit.
 
-A *child* is a process that runs tasks. The node sends it *jobs*, which are messages that the node has claimed from the
-broker. There are two ways to become a child:
+There are two ways to become a child:
 
 - `run_child` is called in a new process that the supervisor has forked or started as a new interpreter.
 - `serve_in_main` is called in the worker's main process if that runs the tasks itself, as it does with the solo,
   threads, gevent and eventlet pools.
 
-Both connect two parts. The *host* is the child's main loop, which talks to the node and decides when each job starts.
-It depends on the pool: `PreforkHost` runs one job at a time, and the other hosts run many in threads, greenlets or
-coroutines. The host passes each job to a *slot* (`celeriac.worker.child.execute.JobSlot`), which decodes the message,
+Both connect two parts. The host is the child's main loop, which talks to the node and decides when each job starts. It
+depends on the pool: `PreforkHost` runs one job at a time, and the other hosts run many in threads, greenlets or
+coroutines. The host passes each job to a slot (`celeriac.worker.child.execute.JobSlot`), which decodes the message,
 runs the task and encodes the outcome.
 
-The *slot table* is memory that the children share with the node. It has one *record* for each slot, in which the child
-notes the job that is running there. A `SlotRef` is that table together with the index of a child's first record.
+The slot table has one record for each slot, in which the child notes the job that is running there. A `SlotRef` is that
+table together with the index of a child's first record.
 
 This module also installs the signal handlers through which the node interrupts a task in a child with one slot. Before
 the first job, it sends `worker_process_init` and calls the `preload` functions of the pool's tasks. After the last job,
@@ -229,8 +228,8 @@ def serve_in_main(
 def _process_signals(hostname: str, preload: Callable[[], None] | None) -> Iterator[None]:
     """Enclose the block in which a child serves jobs.
 
-    Before it come `worker_process_init` and `preload`. After it, the preloads are unloaded and `worker_process_shutdown`
-    is sent. If `preload` raises, the block does not run.
+    Before it come `worker_process_init` and `preload`. After it, the preloads are unloaded and
+    `worker_process_shutdown` is sent. If `preload` raises, the block does not run.
     """
     exitcode = 1
     try:

@@ -1,10 +1,9 @@
 """The worker's part in periodic tasks: it drops a run that was sent twice, and keeps runs from overlapping.
 
-In this module, a *run* or *tick* is all the work for one due time of a periodic task. It can consist of several *jobs*,
-each of which is one delivery of a message to a child: the first message, its retries, and for a durable task the
-*continuations*, which are the messages that resume it after a wait.
+A run of a periodic task, or tick, is here all the work for one due time. It can consist of several jobs: the first
+message, its retries, and the continuations of a durable task.
 
-The scheduler puts a *mark* (`celeriac._core.model.marks.ticks.TickMark`) into the headers of each run that it sends.
+The scheduler puts a mark (`celeriac._core.model.marks.ticks.TickMark`) into the headers of each run that it sends.
 The mark has the id of the run, a random value for this sending, and the key of a lock if runs must not overlap.
 """
 
@@ -70,7 +69,7 @@ def overlap_lock(job: JobFrame) -> OverlapLock | None:
 class TickInterceptor:
     """The checks around one run of a periodic task. Call `admit` before the run, and `release` after it in any case.
 
-    A run may be sent more than once, and each sending is a *copy*. The checks use four keys in the state store:
+    A run may be sent more than once, and each sending is a copy. The checks use four keys in the state store:
 
     - The *started key* of a run names the copy that came first. Any other copy is dropped.
     - The *overlap lock* of the periodic task is held while a job of one of its runs is in a child.
@@ -229,9 +228,10 @@ def _time_to_start_s(message: Message, now: float) -> float:
 
 
 def _acquire(kv: AtomicKvStore, key: str, value: bytes, ttl_s: float) -> bool:
-    """Set a key unless it belongs to another run or copy, and return whether it has this value now.
+    """Set a key unless another run or copy has it, and return whether it has this value now.
 
-    The first word of a value says to which it belongs. A later attempt at a run can so take over the lock of an earlier one.
+    Only the first words of the values are compared. A later attempt at a run can so take over the lock of an earlier
+    one.
     """
     if kv.add_if_absent(key, value, ttl_s):
         return True

@@ -186,7 +186,9 @@ class CommandHandlers:
         """Run a command and return its reply. Handler errors propagate; an unknown command raises KeyError."""
         return self._handlers[command](arguments, snapshot)
 
-    def _infos(self, arguments: Arguments, snapshot: NodeSnapshot, claimed_tasks: Sequence[Any]) -> list[dict[str, Any]]:
+    def _infos(
+        self, arguments: Arguments, snapshot: NodeSnapshot, claimed_tasks: Sequence[Any]
+    ) -> list[dict[str, Any]]:
         infos = [task_info(claimed, self._config.hostname, snapshot.now) for claimed in claimed_tasks]
         if not arguments["safe"]:
             for info, claimed in zip(infos, claimed_tasks, strict=True):
@@ -351,8 +353,8 @@ class CommandHandlers:
             )
             if claimed.acked and not can_store_anew:
                 return {
-                    "error": f"task {claimed.head.id} cannot be kept, because it was acknowledged before it ran and its "
-                    "failures are not kept (acks_late, keep_failures); nothing was terminated on this worker"
+                    "error": f"task {claimed.head.id} cannot be kept, because it was acknowledged before it ran and "
+                    "its failures are not kept (acks_late, keep_failures); nothing was terminated on this worker"
                 }
 
         ids = tuple(claimed.head.id for claimed in here)
@@ -570,10 +572,10 @@ class CommandHandlers:
     ) -> set[str]:
         """Record a revocation in those journals of durable tasks that its sender may have missed.
 
-        A durable task learns of its revocation from its *journal*, its record in the state store. It is also revoked if
-        it is part of a revoked call, such as a workflow, but the sender can find such a task only once it has been
-        suspended. This node therefore checks the tasks that it is running, and searches the suspended tasks again,
-        because one may have been suspended since the sender's search.
+        A durable task learns of its revocation from its journal. It is also revoked if it is part of a revoked call,
+        such as a workflow, but the sender can find such a task only once it has been suspended. This node therefore
+        checks the tasks that it is running, and searches the suspended tasks again, because one may have been suspended
+        since the sender's search.
 
         `untold` has the ids for which the sender has written no journal, and `revoked` has the calls whose parts are to
         be found. Return the ids in `untold` whose durable work has begun and not ended.

@@ -2,9 +2,8 @@
 
 Both last only as long as the node. Revocations that must outlive it are kept in the store, if the store supports that.
 
-Tasks are revoked by id or by *stamp*. A stamp is a header with which Celery's stamping API labels calls, and
-``revoke_by_stamped_headers`` revokes all calls that have one of the given values there. A *mailbox event* is what
-another thread of the node posts to the node's loop.
+Tasks are revoked by id or by stamp: ``revoke_by_stamped_headers`` revokes all calls that have one of the given values
+in a stamped header.
 """
 
 from __future__ import annotations

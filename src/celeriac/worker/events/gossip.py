@@ -1,6 +1,6 @@
 """Gossip: a node may listen to the events of other workers.
 
-Celery's workers do that to notice each other's arrival and loss, and to hold *elections*, in which they choose one
+Celery's workers do that to notice each other's arrival and loss, and to hold elections, in which they choose one
 worker to carry out an action. Celeriac needs neither, because leases recover the work of dead nodes. Gossip exists for
 fleets with other workers that rely on it, and for bootsteps that use ``consumer.gossip``.
 """

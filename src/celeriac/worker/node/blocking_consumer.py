@@ -1,8 +1,8 @@
 """The consumer for brokers that cannot notify a worker of new messages.
 
 The node's loop must not block in a request to the broker while it waits for messages, because it also has to serve its
-children. It normally waits for a *wakeup*, a descriptor that the broker makes readable when a queue has messages. A
-broker that implements only the required methods of `Broker` has no `wakeups`. The only way to wait for one of its
+children. It normally waits for a wakeup, through a descriptor that the broker makes readable when a queue has messages.
+A broker that implements only the required methods of `Broker` has no `wakeups`. The only way to wait for one of its
 messages is to claim it with a blocking `take`.
 
 For such a broker, `celeriac.worker.node.build` creates a `BlockingConsumer`, which makes that call on a background

@@ -209,7 +209,8 @@ def _assemble(
     """Create the node and start what runs beside it.
 
     Each part registers its cleanup with one of two stacks. `stores` has the connections and what uses them, and is
-    closed first. `user_code` stops the bootsteps afterwards, so that a slow bootstep keeps no message from other workers.
+    closed first. `user_code` stops the bootsteps afterwards, so that a slow bootstep keeps no message from other
+    workers.
     """
     app = worker.app
     config = context.config

@@ -1,11 +1,8 @@
 """The last stage of a task in a worker, in which its outcome is written to the broker and the result store.
 
-The consumer (`celeriac.worker.node.consumer`) calls `Committer.commit` with a batch of settlements. A *settlement*
-holds what belongs to one message: its *verdict* (acknowledge, requeue or bury), its result *records*, and its
-*follow-ups*, which are new messages such as a retry or the next step of a chain. Its *receipt* is the broker's handle
-for the claimed message, or None if the message was acknowledged before its task started. A receipt is *stale* if the
-node has lost the lease, so that another worker may have the message. A commit can also carry a *claim*, the request for
-the next messages.
+The consumer (`celeriac.worker.node.consumer`) calls `Committer.commit` with a batch of settlements. Each has the
+verdict, the result records and the follow-ups of one message. Its receipt is None if the message was acknowledged
+before its task started. A commit can also carry a `ClaimRequest` for the next messages.
 
 The worker can die at any point of a commit, and that must not lose a result or a follow-up. If the broker supports it
 and is also the result store, the whole batch is one transaction. Otherwise the acknowledgement is written last, so that
@@ -14,13 +11,13 @@ supports that, and are otherwise published before the records are written.
 
 A commit can fail in three ways:
 
-- A store is *unavailable*. The consumer keeps the settlements and tries again later. The committer remembers which
+- A store is unavailable. The consumer keeps the settlements and tries again later. The committer remembers which
   follow-ups it has already published, so that it does not publish them again.
-- A queue is *full*. Only the settlements with follow-ups for that queue wait for a retry, and the rest are committed.
-- A store *refuses* something permanently, such as a result that is too large. The committer then commits the
-  settlements one by one, and the parts of a refused settlement one by one, to find what is refused. The task of that
-  part fails, and its message becomes a dead letter. If hooks have to run or other tasks are affected, a child first
-  runs the *failure path*, a job that records the failure without running the body (`RefusalHandler`).
+- A queue is full. Only the settlements with follow-ups for that queue wait for a retry, and the rest are committed.
+- A store refuses something permanently, such as a result that is too large. The committer then commits the settlements
+  one by one, and the parts of a refused settlement one by one, to find what is refused. The task of that part fails,
+  and its message becomes a dead letter. If hooks have to run or other tasks are affected, a child first runs the
+  failure path (`RefusalHandler`).
 """
 
 from __future__ import annotations

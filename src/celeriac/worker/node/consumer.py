@@ -5,14 +5,12 @@ The engine tells the node how many messages it wants, and which messages are fin
 consumer claims and commits in `BrokerConsumer.advance`, which the loop calls once `BrokerConsumer.due_at` has come. The
 aim is to make few requests to the broker without delaying any task.
 
-A *settlement* holds what is committed for one message: its verdict (acknowledge, requeue or bury), its result records,
-and its follow-up messages. A *wakeup* is the broker's notification that a queue has new messages. The queues are
-*drained* once a claim has returned fewer messages than it asked for. The consumer then waits for a wakeup, and also
-*polls* for delayed messages that have become due and for messages that were sent without a wakeup (see `QueueState`).
-A broker that knows for how long nothing can change without a wakeup postpones the next poll (`Wakeups.idle_s`).
+The queues are *drained* once a claim has returned fewer messages than it asked for. The consumer then waits for a
+wakeup, and also *polls* for delayed messages that have become due and for messages that were sent without a wakeup (see
+`QueueState`). A broker that knows for how long nothing can change without a wakeup postpones the next poll
+(`Wakeups.idle_s`).
 
-A *receipt* is the broker's handle for a claimed message. A *take* is a claim in a request of its own. A *step* is one
-call of `BrokerConsumer.advance`, and follows these rules:
+A *take* is a claim in a request of its own. Each call of `BrokerConsumer.advance` follows these rules:
 
 1. It commits all pending settlements as one batch, through `celeriac.worker.node.committer`. It never waits for more of
    them.
@@ -26,7 +24,7 @@ call of `BrokerConsumer.advance`, and follows these rules:
 Failures are handled as follows:
 
 - While the broker is unavailable, the consumer keeps the settlements and tries again with backoff.
-- A settlement is *stale* if the node has lost its lease, so that another worker may have the message. It is dropped and
+- If the node has lost the lease of a message, another worker may have it. Its settlement is stale, and is dropped and
   logged.
 - A settlement that the store rejects, or whose follow-ups need a full queue, is retried every second while the others
   go on.
@@ -194,7 +192,10 @@ class BrokerConsumer:
         self._confirm: set[Receipt] = set()
         """Receipts of at-most-once tasks, which start only after their acknowledgement is committed."""
         self._commit_times_s = deque([0.0], maxlen=_TIMED_COMMITS)
-        """How long the latest calls of `advance` with a commit took. The initial 0 is the minimum until enough are measured."""
+        """How long the latest calls of `advance` with a commit took.
+
+        The initial 0 is the minimum until enough are measured.
+        """
         self.pending_start_records: list[Receipt] = []
         """Receipts of jobs that wait in their slots for `record_pending_starts`.
 
@@ -303,7 +304,7 @@ class BrokerConsumer:
         self.take_again()
 
     def take_again(self) -> None:
-        """Do not wait for a wakeup before the next take, because it may take from more queues or lanes than the last."""
+        """Do not wait for a wakeup before the next take, because it may cover more queues or lanes than the last."""
         self._state = QueueState.BUSY
         self._advance_soon()
 
@@ -704,7 +705,7 @@ class BrokerConsumer:
             self._pending += self._deferred.release_withheld()
 
     def _has_store_gone_down(self) -> bool:
-        """Probe the result store after `advance` has failed, and return whether a new outage of it explains the error."""
+        """Probe the result store after `advance` has failed, and return whether its new outage explains the error."""
         return self._optional_state is not None and not self._is_deferring and self._optional_state.confirm_outage()
 
     def _back_off(self, now: float, exc: Exception) -> None:

@@ -1,13 +1,13 @@
 """The short pause with which a busy node lets outcomes accumulate, so that one commit serves many tasks.
 
-The node commits the outcomes that have arrived in every iteration of its loop, and never waits for a batch to fill. With
-very short tasks it would wake for every few outcomes, and spend most of its time on small commits. Before each wait,
-the loop (`celeriac.worker.node.loop`) therefore asks `Gathering.pause_s` how long to sleep first.
+The node commits the outcomes that have arrived in every iteration of its loop, and never waits for a batch to fill.
+With very short tasks it would wake for every few outcomes, and spend most of its time on small commits. Before each
+wait, the loop (`celeriac.worker.node.loop`) therefore asks `Gathering.pause_s` how long to sleep first.
 
 The pause must not leave a child without work. The node therefore pauses only if every child that has jobs holds many of
 them, and no pool has both an idle child and a busy one. A pause lasts between `PAUSE_MIN_S` and `PAUSE_MAX_S`. It grows
-from iteration to iteration, up to a small part of the time that a child needs for the jobs that it holds. It stays at the minimum
-for children that run several jobs at once, and while a child's socket is nearly full.
+from iteration to iteration, up to a small part of the time that a child needs for the jobs that it holds. It stays at
+the minimum for children that run several jobs at once, and while a child's socket is nearly full.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """A node's requests for the permits that durable tasks keep between two runs (`_core/engine/kept_permits.py`).
 
-A *place* is the share of a cluster-wide concurrency limit that one run takes. It is normally given back when the run
-ends. A durable task, however, may end a run only to go on in another, as when its worker is stopping. Users rely on the
-limit as a lock, so the task then *keeps* its permits in the state store, where it is listed as their *holder*. The
-engine has three effects for that: `KeepPermits` stores the permits, `FindKeptPermits` looks them up when the task's next
-message arrives, and `FreeKeptPermits` gives them back.
+A permit of a cluster-wide concurrency limit is normally given back when the run ends. A durable task, however, may end
+a run only to go on in another, as when its worker is stopping. Users rely on the limit as a lock, so the task then
+keeps its permits in the state store, where it is listed as their permit holder. The engine has three effects for that:
+`KeepPermits` stores the permits, `FindKeptPermits` looks them up when the task's next message arrives, and
+`FreeKeptPermits` gives them back.
 
 The next run of a task may begin on another node as soon as its message is committed, and must find the permits as this
 run has left them. The node's loop therefore waits for each change, though only for a bounded time. The requests have

@@ -1,29 +1,25 @@
 """The event loop of the node, the worker process that talks to the broker and assigns jobs to children.
 
-Every task passes through this loop twice: when its message has been claimed and is sent to a child as a *job*, and when
+Every task passes through this loop twice: when its message has been claimed and is sent to a child as a job, and when
 the child's outcome comes back to be committed. The loop itself only connects three parts:
 
-- The *engine* (`celeriac._core.engine.handling`) makes the decisions, without I/O. It takes *events*, which say what has
-  happened, and returns *effects*, which say what to do.
-- The *consumer* (`celeriac.worker.node.consumer`) claims messages from the broker and commits outcomes.
-- The *pool* (`celeriac._core.pools.pool`) exchanges messages, called *frames*, with the children.
+- The engine (`celeriac._core.engine.handling`) makes the decisions, without I/O. It takes events, which say what has
+  happened, and returns effects, which say what to do.
+- The consumer (`celeriac.worker.node.consumer`) claims messages from the broker and commits outcomes.
+- The pool (`celeriac._core.pools.pool`) exchanges frames with the children.
 
-One thread runs the loop, and one pass through it is a *turn*:
+One thread runs the loop. In each iteration:
 
-1. It waits on one selector for the children, the supervisor, the broker's notification of new messages and the
-   *mailbox*, which is the queue through which the node's other threads reach the loop. It waits no longer than until
-   the next timer of the engine or the consumer.
+1. It waits on one selector for the children, the supervisor, the broker's notification of new messages and the node's
+   mailbox. It waits no longer than until the next timer of the engine or the consumer.
 2. It converts what has arrived into events.
 3. It passes the events to the engine's `handle_events` and carries out the effects.
-4. It lets the consumer commit and claim. If that produces new events, such as claimed messages, it continues with step
-   3, up to `_PASSES_MAX` times.
+4. It lets the consumer commit and claim. If that produces new events, such as claimed messages, it continues at 3, up
+   to `_PASSES_MAX` times.
 
-The *head* of a message holds the decoded headers that the node needs, and its *receipt* is the broker's handle for it.
-A job is *plain* if neither its task nor its message uses a special feature (`celeriac._core.engine.plain`), and such
-jobs take a shorter path. The *slot table* is the shared memory in which children note which jobs they are running. The
-*spawner* is the node's connection to the supervisor, which starts the children and reports their exits.
+Plain jobs (`celeriac._core.engine.plain`) take a shorter path.
 
-The loop also reports what happens to the *observers* (`celeriac.worker.observers.base`), which produce the log lines,
+The loop also reports what happens to the observers (`celeriac.worker.observers.base`), which produce the log lines,
 task events, history and metrics. `celeriac.worker.node.build` assembles the node for every kind of worker.
 """
 
@@ -177,7 +173,8 @@ class Node:
 
     def status(self) -> NodeStatus | None:
         """Return what the probes need, without waiting for the node's thread, or None if the node is not running."""
-        # A healthy loop begins an iteration at least once in `_WAIT_MAX_S`, so any time beyond that means it is blocked.
+        # A healthy loop begins an iteration at least once in `_WAIT_MAX_S`, so any time beyond that means it is
+        # blocked.
         overdue_s = self._clock.monotonic() - self._context.iteration_started_at - _WAIT_MAX_S
         if not self._context.is_running:
             return None
@@ -187,8 +184,8 @@ class Node:
         """Run until told to stop, and return the exit code.
 
         Args:
-            drive: Is given an iterator that makes one iteration for each item, and must exhaust it, on one thread at a time.
-                Every item is True, so the default, `all`, makes all iterations on this thread.
+            drive: Is given an iterator that runs one iteration for each item, and must exhaust it, on one thread at a
+                time. Every item is True, so the default, `all`, runs all iterations on this thread.
         """
         context = self._context
         services = self._services
@@ -316,7 +313,8 @@ class Node:
                 now = ev.Now(self._clock.monotonic(), self._clock.wall(), self._busy_s)
                 self._apply(handle_events(self._state, events, now))
 
-            # New settlements and requests are due at once. A poll or retry that falls due later waits for the next iteration.
+            # New settlements and requests are due at once. A poll or retry that falls due later waits for the next
+            # iteration.
             is_consumer_due = self._consumer.due_at <= self._context.iteration_started_at
             if self._context.exit_code is not None or not is_consumer_due:
                 return []
@@ -430,8 +428,8 @@ class Node:
         """Handle what other threads have posted.
 
         A request for a snapshot (a `Future`), `SchemaTooNew` and `SetQueues` end here. A remote command is kept until
-        the end of the iteration, and only the revocation that it carries, if any, goes to the engine. Everything else is
-        an event for the engine.
+        the end of the iteration, and only the revocation that it carries, if any, goes to the engine. Everything else
+        is an event for the engine.
         """
         for event in self._context.mailbox.collect():
             if isinstance(event, ev.LeaseLost):
@@ -834,8 +832,6 @@ def _outcomes_in(events: Sequence[ev.Event]) -> Iterator[ev.RunReport]:
 
 class _StopSignals:
     """The record of the shutdown signals that a node has received, which turns each into a request to the engine.
-
-    A *warm* shutdown lets running tasks finish. A *cold* one interrupts them, at once or after a short wait.
 
     Args:
         grace_s: Seconds that a warm shutdown waits for running tasks, or None for no limit.

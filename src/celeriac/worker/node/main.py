@@ -109,7 +109,7 @@ def _end_worker(supervisor_pid: int) -> None:
 
 
 def _share_slot_table(broker: Broker, spawner: Spawner, records: int) -> SlotTable:
-    """Create the *slot table*, the shared memory in which children note their running jobs, one in each record.
+    """Create the slot table, in which children note their running jobs, one in each record.
 
     The SQLite broker offers a region of its own file for the table. If this node dies, other workers read there which
     tasks were running, and count a crash only for those. With other brokers, the table is in an anonymous file.

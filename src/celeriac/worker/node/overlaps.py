@@ -1,7 +1,6 @@
 """Renewal and removal of the keys that keep the runs of a periodic task from overlapping.
 
-Such a key is a lock in the state store. Its value names the job that has it, and it expires unless it is renewed. A
-*job* is a message that the node has sent to a child, and `seq` is its number.
+Such a key is a lock in the state store. Its value names the job that has it, and it expires unless it is renewed.
 
 A child takes the key and gives it back (`celeriac.worker.child.ticks`), but it may be blocked or killed in between.
 So the node renews the key while the job is in the child, and removes it when the job has left, in whatever way.

@@ -1,15 +1,12 @@
 """A node's permits for cluster-wide limits.
 
 A rate limit or concurrency limit that holds for all workers is counted in the state store. Before the engine starts a
-job with such limits, it requests a *permit*. `PermitService` makes these requests on a thread, through a `PermitStore`.
+job with such limits, it requests a permit. `PermitService` makes these requests on a thread, through a `PermitStore`.
 
-- A *bucket* is the stored state of one limit or, if the limit applies to each key (such as a tenant), of one key. Keys
-  are stored as hashes, called *digests*. A permit is taken from all buckets of the job, or from none.
-- A *turn* is the right to one start under a rate limit. It is *rare* if the next one is seconds away or more. An unused
-  rare token is given back.
-- A *place* is the right to one run under a concurrency limit, and is released when the run ends.
-- A *reserve* consists of permits beyond those for the node's idle slots, with which it can prefetch short jobs.
-- An *override* is a change that an operator has made to a limit.
+- A permit is taken from all buckets of the job, or from none.
+- Under a rate limit, it uses up a token. If the next token is seconds away or more, an unused one is given back.
+- Under a concurrency limit, it is released when the run ends. A node may have a reserve of permits beyond those for its
+  idle slots, with which it can prefetch short jobs.
 
 A node's permits count only while it renews a lease in the state store, which is separate from the leases of its
 messages. The permits of a killed node therefore come back when that lease ends.
@@ -246,7 +243,7 @@ class PermitStore:
         self._unwritten.add(release.bucket)
 
     def return_tokens(self, effect: ReturnTokens) -> None:
-        """Give unused tokens back. All nodes that wait for them, including this one, learn of it through `read_changes`."""
+        """Give unused tokens back. All nodes that wait for them, this one too, learn of it through `read_changes`."""
         for turn in effect.turns:
             change = partial(rules.without_token, turn=turn)
             self._table.adjust_bucket(turn.limit, turn.digest, change, self._clock.wall())
@@ -260,7 +257,9 @@ class PermitStore:
         self._gather_until = {name: until for name, until in self._gather_until.items() if until > now}
         for name in self._unwritten.difference(self._gather_until):
             # The count is absolute, so a write with an unknown outcome can be repeated.
-            if self._table.change_bucket(name, partial(rules.with_permits, node=self._node, count=self._permit_counts[name])):
+            if self._table.change_bucket(
+                name, partial(rules.with_permits, node=self._node, count=self._permit_counts[name])
+            ):
                 self._unwritten.discard(name)
 
         now = self._clock.monotonic()

@@ -1,7 +1,6 @@
 """The start of a node: connecting, checking the stores, logging their notices and reviving parked messages.
 
-A *notice* is a warning that a store has about its server or its configuration. A message is *parked* if a worker has
-set it aside because it cannot run it, for example because it lacks the task. To *revive* it is to requeue it.
+A *notice* is a warning that a store has about its server or its configuration.
 """
 
 from __future__ import annotations

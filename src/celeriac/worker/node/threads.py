@@ -1,12 +1,12 @@
 """The node's background threads, which renew leases, recover the work of dead nodes and listen for remote control.
 
-A node holds each claimed message under a *lease*. If the lease is not renewed in time, the broker delivers the message
-again. Renewal must go on while the node's loop is busy with a slow commit, so `LeaseRenewer` does it on a thread of its
-own. `ControlListener` is a thread because it blocks while it waits for remote control commands. These threads run no
-task code, so a task cannot prevent a lease from being renewed.
+If the lease of a claimed message is not renewed in time, the broker delivers the message again. Renewal must go on
+while the node's loop is busy with a slow commit, so `LeaseRenewer` does it on a thread of its own. `ControlListener` is
+a thread because it blocks while it waits for remote control commands. These threads run no task code, so a task cannot
+prevent a lease from being renewed.
 
 Neither thread changes the engine's state. They post what they learn, such as a lost lease or a command, to the node's
-*mailbox* (`EventQueue`), which wakes the loop in `celeriac.worker.node.loop`.
+mailbox (`EventQueue`), which wakes the loop in `celeriac.worker.node.loop`.
 """
 
 from __future__ import annotations
@@ -120,9 +120,8 @@ class LeaseRenewer(threading.Thread):
 
     - It renews all leases three times in each `lease_s`, and posts `LeaseLost` for those that the node no longer holds.
     - If the broker needs it, it reports which jobs are running, so that only those count a crash if the node dies.
-    - It *sweeps*, which means that it lets the broker requeue the messages of dead nodes. At the same time, it checks
-      the server's clock and deletes old messages of failed tasks.
-    - It requeues the *parked* messages whose task this worker has. A worker parks a message that it cannot run, for
+    - It sweeps. At the same time, it checks the server's clock and deletes old messages of failed tasks.
+    - It requeues the parked messages whose task this worker has. A worker parks a message that it cannot run, for
       example because the task is not registered there.
     - It ends the node if the loop is stuck, or if the broker no longer knows the node, so that a new node takes over.
     """

@@ -1,13 +1,7 @@
 """The interface of a node's observers, and the list of them that the event loop calls.
 
-An *observer* is told what happens to the node and its tasks, and turns that into log lines, events, metrics or the
-history. The methods use these terms:
-
-- A *job* is a message that the node has claimed, `seq` is its number, and its `head` holds the decoded headers. A
-  *plain* job uses no special feature, and the successes of such jobs are handled in batches.
-- A *frame* is a message from a child to the node. A `DoneFrame` has the outcome of a job.
-- A *final state* is one that the node decides because no run reports one, as after a crash or a revocation.
-- A *failure path* is a job in which a child only calls the task's hooks and records a final state, without the body.
+An observer is told what happens to the node and its tasks, and turns that into log lines, events, metrics or the
+history. The successes of plain jobs are reported in batches.
 """
 
 from __future__ import annotations

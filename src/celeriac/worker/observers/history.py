@@ -4,9 +4,9 @@ The node only appends to a list. A separate thread writes twice a second, so the
 It is not part of the task's commit: a node that is killed loses the runs that it has not written yet.
 
 The history also has an index of workflows. For a task that is part of a workflow, the thread decodes the message to
-find the task's *place*: which workflow it belongs to, and whether that ends with it. The thread then stores a *step
-event*, which says that the task at this place was received or has ended. One process at a time *merges* the step events
-of all workers into one record for each workflow. A message is *linked* if it may have callbacks, a chain or a chord.
+find the task's position: which workflow it belongs to, and whether that ends with it. The thread then stores a *step
+event*, which says that the task at this position was received or has ended. One process at a time *merges* the step
+events of all workers into one record for each workflow.
 """
 
 from __future__ import annotations
@@ -289,7 +289,7 @@ class HistoryRecorder(NodeObserver):
             self._store.close()
 
     def _read_workflows(self) -> None:
-        """Find the positions in their workflows of the tasks in `_received` and the runs in `_linked`, and queue their events.
+        """Find the workflow positions of the tasks in `_received` and the runs in `_linked`, and queue their events.
 
         That needs the decoded message, unless a successful run has a position that `_positions` already knows.
         """

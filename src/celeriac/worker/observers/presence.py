@@ -1,8 +1,8 @@
 """Renewal of the worker's record in the state store, on a thread of the node.
 
 The records make up the list of workers (`celeriac._core.monitoring.worker_registry`). A worker that stops renewing its
-record without having noted a shutdown there is shown as *lost*. A record also has the worker's *release*, the label of
-the code that it runs, so that operators can see which queues are consumed by several releases at once.
+record without having noted a shutdown there is shown as lost. A record also has the worker's release, so that operators
+can see which queues are consumed by several releases at once.
 """
 
 from __future__ import annotations

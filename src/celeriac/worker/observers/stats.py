@@ -3,9 +3,9 @@
 The node only appends to lists. A thread summarizes them and writes every few seconds, so a killed node loses the runs
 of those last seconds.
 
-The *wait* of a run is the time from when its task could have started until it did. A task's option `stats_by` names
-arguments, such as a tenant, by whose *value* its runs are summarized separately. The child sends that value as
-`DoneFrame.split`. A *frame* is a message from a child to the node, and a `DoneFrame` has the outcome of one run.
+The *wait time* of a run is the time from when its task could have started until it did. A task's option `stats_by`
+names arguments, such as a tenant, by whose value its runs are summarized separately. The child sends that value as
+`DoneFrame.split`.
 """
 
 from __future__ import annotations

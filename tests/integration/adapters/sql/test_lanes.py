@@ -322,21 +322,21 @@ def test_without_snapshots_a_late_commit_is_found_when_the_list_ends(beside_wait
 
 
 @pytest.mark.parametrize("beside_waiting", ["postgres", "mariadb"], indirect=True)
-@pytest.mark.parametrize("cause", ["released", "delayed", "lease ended", "revived", "resumed", "reopened"])
+@pytest.mark.parametrize("cause", ["requeued", "delayed", "lease ended", "revived", "resumed", "reopened"])
 def test_a_message_that_becomes_ready_beside_waiting_lanes_is_found_by_the_next_claim(beside_waiting, opened, cause):
     url, broker, other = beside_waiting
-    holder = opened(url, lease_s=0.001) if cause == "lease ended" else other
-    holder.lanes.skip_lanes(WAITING)
+    owner = opened(url, lease_s=0.001) if cause == "lease ended" else other
+    owner.lanes.skip_lanes(WAITING)
     other.publish([message("again", "a", False)])
     if cause == "resumed":
         other.lanes.pause_lanes("q", ["a"], "")
     elif cause == "reopened":
         broker.lanes.skip_lanes(frozenset("a"))
     else:
-        (held,) = take(holder)
+        (held,) = take(owner)
     assert take_cheaply(broker) == []
 
-    if cause == "released":
+    if cause == "requeued":
         other.settle([Settlement(held.receipt, Requeue())])
     elif cause == "delayed":
         other.settle([Settlement(held.receipt, Requeue(0.001))])

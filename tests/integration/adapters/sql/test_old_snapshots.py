@@ -115,11 +115,11 @@ def test_no_recurring_statement_reads_the_deleted_rows(site):
 def test_messages_that_appear_behind_the_deleted_rows_are_delivered_in_order(site):
     consumer, other = site.consumer, site.other
     churn(site, 1)
-    for name in ("released", "retried", "revived", "lost"):
+    for name in ("requeued", "retried", "revived", "lost"):
         other.publish([message(name)])
         skip_ids = "SELECT setval('celeriac_message_id_seq', nextval('celeriac_message_id_seq') + :rows)"
         sql(site.url, skip_ids, rows=ROWS)  # far apart, so that finding one does not find the next
-    released, retried, revived, _ = other.take(["q"], 4, 0)
+    requeued, retried, revived, _ = other.take(["q"], 4, 0)
     other.extend([], 600)
     other.settle([Settlement(revived.receipt, Bury("why"))])
     churn(site, 1)
@@ -133,7 +133,7 @@ def test_messages_that_appear_behind_the_deleted_rows_are_delivered_in_order(sit
         churn(site, 1)
         assert consumer.sweep() == 0
         prepared.tpc_commit()
-    other.settle([Settlement(released.receipt, Requeue()), Settlement(retried.receipt, Requeue(after_s=1e-6))])
+    other.settle([Settlement(requeued.receipt, Requeue()), Settlement(retried.receipt, Requeue(after_s=1e-6))])
     other.admin.revive(["revived"])
     other.extend([], 1e-6)
     assert consumer.sweep() == 1
@@ -142,7 +142,7 @@ def test_messages_that_appear_behind_the_deleted_rows_are_delivered_in_order(sit
     assert not consumer.take(["q"], 20, 0.6)  # long enough for the next lookup of delayed messages
     assert not consumer.take(["q", "second"], 20, 0)
     consumer.admin.pause("q", False)
-    expected = ["urgent", "released", "retried", "revived", "lost", "late", "late delay", "prepared", "new"]
+    expected = ["urgent", "requeued", "retried", "revived", "lost", "late", "late delay", "prepared", "new"]
     assert names([*consumer.take(["q"], 3, 0), *consumer.take(["q", "second"], 20, 0)]) == expected
 
 

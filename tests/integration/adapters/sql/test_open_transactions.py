@@ -57,7 +57,7 @@ def trim(broker, _ids):
 # The verdict that the messages get first, the operation, and whether they are ready afterwards or have left the queue.
 OPERATIONS = {
     "acknowledge": (None, lambda broker, ids: settle(broker, ids, Ack()), False),
-    "release": (None, lambda broker, ids: settle(broker, ids, Requeue()), True),
+    "requeue": (None, lambda broker, ids: settle(broker, ids, Requeue()), True),
     "promote": (Requeue(after_s=0.001), lambda broker, ids: settle(broker, ids, Ack()), False),
     "purge": (None, lambda broker, _: broker.admin.purge("q"), False),
     "clear": (None, lambda broker, _: broker.transfer().clear("broker"), False),

@@ -107,8 +107,8 @@ assert backend.waits.wait(["warm"], 0.01) == []
 
 def child(number):
     def work():
-        for turn in range(20):
-            name = f"{number}-{turn}"
+        for repeat in range(20):
+            name = f"{number}-{repeat}"
             broker.publish([message(name, reply_to=backend.waits.address)])
             (record,) = backend.waits.wait([name], 20)
             assert (record.id, record.payload) == (name, name.encode())

@@ -328,10 +328,10 @@ def test_a_keyboard_interrupt_anywhere_in_a_publish_leaves_no_lock_behind(
         return True
 
     later()
-    places = interrupted_everywhere(publish, later)
+    locations = interrupted_everywhere(publish, later)
 
-    assert places > 20
-    assert [view.message.id for view in broker.admin.peek("q", 999)].count("later") == places + 1
+    assert locations > 20
+    assert [view.message.id for view in broker.admin.peek("q", 999)].count("later") == locations + 1
 
 
 def test_a_delayed_requeue_is_promoted_in_time_for_a_waiting_take(broker: SqliteBroker) -> None:

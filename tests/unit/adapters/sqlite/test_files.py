@@ -1,4 +1,4 @@
-"""Addresses of SQLite stores, and the places they may lie in."""
+"""Addresses of SQLite stores, and the folders they may lie in."""
 
 from __future__ import annotations
 

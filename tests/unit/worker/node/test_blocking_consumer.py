@@ -75,7 +75,7 @@ def message(name):
     return Message(name, "t", "q", b"{}", b"[]")
 
 
-def turn(link, until, within_s=5.0):
+def iterate(link, until, within_s=5.0):
     """What a node does: step, wait at the selector, answer the bell."""
     ends_at = time.monotonic() + within_s
     got = []
@@ -103,67 +103,67 @@ def test_the_wakeup_adapter_works_with_any_broker(broker):
 def test_waiting_messages_arrive_at_once_and_later_ones_wake_the_node(broker, link):
     broker.publish([message("a"), message("b")])
     link.want(10)
-    assert [one.message.id for one in turn(link, lambda got: len(got) == 2)] == ["a", "b"]
+    assert [one.message.id for one in iterate(link, lambda got: len(got) == 2)] == ["a", "b"]
     link.want(10)
     threading.Timer(0.1, lambda: broker.publish([message("c"), message("d")])).start()
-    got = turn(link, bool)
+    got = iterate(link, bool)
     if len(got) < 2:
         link.want(9)
-        got += turn(link, bool)
+        got += iterate(link, bool)
     assert [one.message.id for one in got] == ["c", "d"]
 
 
 def test_an_idle_node_with_demand_polls_rarely(broker, link):
     link.want(1)
-    turn(link, lambda _: broker.takes >= 2)
+    iterate(link, lambda _: broker.takes >= 2)
     before, began = broker.takes, time.monotonic()
     while (took_s := time.monotonic() - began) < 0.5:
-        turn(link, lambda _: True)
+        iterate(link, lambda _: True)
         link.selector.select(0.05)
         assert not link.advance()
     assert broker.takes - before <= 3 * took_s / 0.5
 
 
 @pytest.mark.posix("the test waits on an empty selector")
-def test_a_message_claimed_after_demand_ended_is_released_without_a_crash(broker, link):
+def test_a_message_claimed_after_demand_ended_is_requeued_without_a_crash(broker, link):
     link.want(1)
-    turn(link, lambda _: broker.takes >= 2)
+    iterate(link, lambda _: broker.takes >= 2)
     link.want(0)
     broker.publish([message("a")])
     eventually(lambda: broker.given, what="the thread, which was waiting in the broker, claims it")
     eventually(lambda: claimed(broker) == 0, what="it is handed back")
     link.want(1)
-    (again,) = turn(link, bool)
+    (again,) = iterate(link, bool)
     assert (again.message.id, again.crashes, again.receipt.attempt) == ("a", 0, 2)
 
 
 @pytest.mark.posix("the test waits on an empty selector")
 def test_a_message_claimed_after_demand_ended_is_delivered_if_demand_returns_soon(broker, link):
     link.want(1)
-    turn(link, lambda _: broker.takes >= 2)
+    iterate(link, lambda _: broker.takes >= 2)
     link.want(0)
     broker.publish([message("a")])
     eventually(lambda: broker.given)
     link.want(1)
-    (got,) = turn(link, bool)
+    (got,) = iterate(link, bool)
     assert not broker.settle([Settlement(got.receipt, Ack())]).stale
 
 
 def test_a_broker_outage_is_logged_once_and_so_is_its_end(broker, link, told):
     link.want(1)
-    turn(link, lambda _: broker.takes >= 2)
+    iterate(link, lambda _: broker.takes >= 2)
     broker.away = True
-    turn(link, lambda _: "broker_unavailable" in told)
+    iterate(link, lambda _: "broker_unavailable" in told)
     broker.away = False
     broker.publish([message("a")])
-    turn(link, bool)
+    iterate(link, bool)
     assert told.count("broker_unavailable") == 1
     assert told[-1] == "broker_recovered"
 
 
-def test_closing_releases_buffered_messages_and_ends_the_thread(broker, link):
+def test_closing_requeues_buffered_messages_and_ends_the_thread(broker, link):
     link.want(1)
-    turn(link, lambda _: broker.takes >= 2)
+    iterate(link, lambda _: broker.takes >= 2)
     link.want(0)
     broker.publish([message("a")])
     eventually(lambda: broker.given)
@@ -185,7 +185,7 @@ def test_closing_leaves_no_descriptor_open(broker):
 
 def test_an_unexpected_error_does_not_end_the_consumer_thread(broker, link):
     link.want(1)
-    turn(link, lambda _: broker.takes >= 2)
+    iterate(link, lambda _: broker.takes >= 2)
     take = broker.take
 
     def fail(queues, limit, wait_s):
@@ -195,9 +195,9 @@ def test_an_unexpected_error_does_not_end_the_consumer_thread(broker, link):
         raise RuntimeError("not translated")
 
     broker.take = fail
-    turn(link, lambda _: broker.take is take)
+    iterate(link, lambda _: broker.take is take)
     broker.publish([message("a")])
-    (got,) = turn(link, bool)
+    (got,) = iterate(link, bool)
     assert got.message.id == "a"
 
 
