@@ -69,7 +69,7 @@ class BrokerAdminTests(BrokerTestBase):
         assert len(other.peek("q", 10, "claimed")) == int(self.facts.admin_sees_all)
 
     def test_depth_follows_every_verdict(self) -> None:
-        self.publish("ack", "release", "later", "bury")
+        self.publish("ack", "requeue", "later", "bury")
         by_id = {delivery.message.id: delivery.receipt for delivery in self.take_all(4)}
         assert self.depth_of("q") == Depth("q", claimed=4)
         self.stop_consuming()

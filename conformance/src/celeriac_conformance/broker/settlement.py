@@ -36,12 +36,12 @@ class BrokerSettlementTests(BrokerTestBase):
         self.assert_none(because="the message was acknowledged")
 
     def test_a_batch_of_settlements_settles_each_by_its_own_verdict(self) -> None:
-        self.publish("ack", "release", "bury")
+        self.publish("ack", "requeue", "bury")
         by_id = {delivery.message.id: delivery.receipt for delivery in self.take_all(3)}
-        verdicts: dict[str, Verdict] = {"ack": Ack(), "release": Requeue(), "bury": Bury("why")}
+        verdicts: dict[str, Verdict] = {"ack": Ack(), "requeue": Requeue(), "bury": Bury("why")}
         settled = self.broker.settle([Settlement(by_id[name], verdict) for name, verdict in verdicts.items()])
         assert not settled.stale
-        assert ids_of(self.take_all(1)) == ["release"]
+        assert ids_of(self.take_all(1)) == ["requeue"]
         self.assert_none(because="one was acknowledged and one buried")
 
     def test_a_requeued_message_is_delivered_again_with_a_larger_attempt(self) -> None:

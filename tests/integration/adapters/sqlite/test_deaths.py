@@ -216,7 +216,7 @@ TAKER = """
         # Said before it is settled: what is settled was said, what was said may come again.
         for one in taken:
             say("got", one.message.id)
-        taken = broker.settle([Settlement(one.receipt, Ack()) for one in taken], Claim(("q",), 16)).deliveries
+        taken = broker.settle([Settlement(one.receipt, Ack()) for one in taken], ClaimRequest(("q",), 16)).deliveries
         taken = taken or broker.take(["q"], 16, 0.1)
 """
 
