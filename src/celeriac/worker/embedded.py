@@ -1,10 +1,10 @@
 """A worker that runs inside another process, such as a test. It uses the ordinary node, with threads as children.
 
-The node starts and signals its children through a *spawner*, which normally passes the requests to the supervisor. Here
-`ThreadSpawner` starts a thread for each child instead, and turns each signal into an exception in that thread.
+The node's spawner is a `ThreadSpawner`, which starts a thread for each child instead of asking a supervisor, and turns
+each signal into an exception in that thread.
 
 Each child runs one task at a time. A time limit raises an exception in the task. A thread cannot be killed, so if the
-task keeps running, its thread is *abandoned*: the node is told that the child has exited, and the thread runs on.
+task keeps running, the child is abandoned and its thread runs on.
 """
 
 from __future__ import annotations
@@ -223,8 +223,8 @@ class EmbeddedWorker:
         policy = replace(config.policy, pools=(pool,))
         config = with_preloads(replace(config, policy=policy), tasks)
         warn_of_single_items(task._celeriac.policy for task in tasks.values())
-        worker.create_steps(config, tasks)
-        self.config = config = worker.config  # a step may have changed it
+        worker.create_bootsteps(config, tasks)
+        self.config = config = worker.config  # a bootstep may have changed it
 
         records = records_needed([pool])
         slot_table = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)

@@ -4,9 +4,8 @@
 logging, imports the app's tasks, and then runs the worker until it stops. After SIGHUP, it executes the command line
 again.
 
-A worker has three roles. The *children* run tasks. The *node* claims messages from the broker, assigns them to children
-and commits the outcomes. The *supervisor* starts the other two, and replaces a node that dies. Which process has which
-role depends on the pool and on the system. The first of these cases applies:
+Which process has the role of the supervisor, the node or a child depends on the pool and on the system. The first of
+these cases applies:
 
 1. With ``--single-process``, the main process is both the node and the only child, and there is no supervisor
    (`celeriac.worker.single_process`).
@@ -22,8 +21,8 @@ role depends on the pool and on the system. The first of these cases applies:
 In the last two cases, the supervisor starts its children as new interpreters instead of forking them if
 `starts_by_exec` says so.
 
-The gevent and eventlet pools are called *green*, and need a monkey-patched standard library. The supervisor and the
-node need real threads, so they run with that *patch* suspended.
+The green pools need a monkey-patched standard library. The supervisor and the node need real threads, so they run with
+that patch suspended.
 """
 
 from __future__ import annotations
@@ -108,7 +107,7 @@ def run_worker(
     if config.policy.single_process:
         from celeriac.worker.single_process import SingleProcessWorker  # imported lazily: most workers fork
 
-        worker.create_steps(config, tasks)
+        worker.create_bootsteps(config, tasks)
         with beside:
             code = SingleProcessWorker(worker, tasks, signals, partial(_restart_if_asked, signals, reloader)).run()
     elif _has_store_in_memory(worker, config):
@@ -116,7 +115,7 @@ def run_worker(
             code = _run_embedded(worker, config, signals)
     elif config.spawns_all:
         raise_descriptor_limit()  # this process keeps sockets for each child, and one child may run thousands of tasks
-        worker.config = config  # the node creates the steps
+        worker.config = config  # the node creates the bootsteps
         spawner = _make_starter(worker, known_servers_fd)
         with patch_suspended(config.green_pool), beside:
             code = Supervisor(worker, tasks, signals, starter=spawner).run()
@@ -124,7 +123,7 @@ def run_worker(
         # If the main process runs the tasks, the supervisor gives up its copies of these listening sockets. They are
         # listed before the bootsteps are created, because the node needs the sockets that bootsteps open.
         listening = listening_descriptors()
-        worker.create_steps(config, tasks)
+        worker.create_bootsteps(config, tasks)
         with patch_suspended(config.green_pool):
             execs = starts_by_exec(config)
         starter = _make_starter(worker, known_servers_fd) if execs else None

@@ -1,11 +1,11 @@
 """Lease owners in a SQLite store: their leases, and the file locks that reveal their death.
 
-A *lease owner* is one open broker object that claims messages. Its row in the table ``node`` holds the lease for all of
-its claims, on a monotonic clock. A *sweep* requeues the claims of owners that are gone, and deletes their rows.
+A lease owner's row in the table ``node`` holds the lease for all of its claims, on a monotonic clock. A sweep requeues
+the claims of owners that are gone, and deletes their rows.
 
-A worker's node also calls `SqliteLeaseOwner.register_owner`, which locks a *region* of the *nodes file*,
-``<database>-nodes``. The kernel releases that lock as soon as the process dies, so a sweep need not wait for the lease
-to end. The region holds the slot table, which records the message that each of the owner's children is running.
+A worker's node also calls `SqliteLeaseOwner.register_owner`, which locks a region of the nodes file. The kernel
+releases that lock as soon as the process dies, so a sweep need not wait for the lease to end. The slot table in the
+region records the message that each of the owner's children is running.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ STARVED_AFTER_S = 60.0
 """Minimum wait before a message counts as starved, so that a short burst of urgent tasks still runs first."""
 
 
-class StarvationGuard:
+class StarvationCheck:
     """One lease owner's claim counts since its last starvation check.
 
     Each lease owner counts its claims per queue. After 100 messages it checks whether messages of a lower priority than
@@ -120,7 +120,7 @@ class SqliteLeaseOwner:
         self.lease_s = lease_s
         self.oid = oid
         """Names the owner in its row: the id of this process's store, or of a session of ``celeriac serve``."""
-        self.starvation_guard = StarvationGuard()
+        self.starvation_check = StarvationCheck()
         self.turns = turns
 
         self.node = 0
@@ -199,8 +199,8 @@ class SqliteLeaseOwner:
     def is_registered(self) -> bool:
         """Return False if the nodes file was replaced, so that other processes no longer see this owner's lock.
 
-        A missing file counts as registered: it either returns with its directory or is recreated by the next process that
-        checks.
+        A missing file counts as registered: it either returns with its directory or is recreated by the next process
+        that checks.
         """
         if self._lock_fd < 0:
             return True
@@ -269,7 +269,7 @@ def find_lost_owners(conn: ClockedConnection, fd: int, path: str) -> list[LostOw
     lost: list[LostOwner] = []
     for node, boot, lease_until, region, units in conn.execute(
         "select id, boot_id, lease_until, region, units from node union all "
-        # Claims without an owner row should not exist, but nothing else would ever release them.
+        # Claims without an owner row should not exist, but nothing else would ever requeue them.
         "select distinct node, '', 0, null, 0 from claimed where node not in (select id from node)"
     ).fetchall():
         dead = boot != BOOT_ID or (

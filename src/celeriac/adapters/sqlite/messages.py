@@ -2,13 +2,11 @@
 
 Each function runs inside the caller's transaction. Wherever possible, one statement handles a whole batch.
 
-A message is a row of ``message`` with its bytes, and a *state row* in one of ``ready``, ``due`` (delayed), ``claimed``
-and ``dead``. Its *key* is the microsecond at which it was accepted, made unique. A *receipt* is the key and the attempt
-number of one claim, and `node` is the id of the broker object that holds the claim.
+A receipt consists of the message key and the attempt number of one claim, and `node` is the id of the broker object
+that holds the claim.
 
-The *rank* sorts the messages of a queue. Its whole part encodes the priority, and a fraction identifies a *lane*, which
-is a part of the queue. In an *ordered* lane, only the first message has a state row, and the others wait in the table
-``ordered`` (`celeriac.adapters.sqlite.lanes`).
+In an ordered lane, only the first message has a state row, and the others wait in the table ``ordered``
+(`celeriac.adapters.sqlite.lanes`).
 """
 
 from __future__ import annotations
@@ -57,7 +55,7 @@ class PackedMessage(NamedTuple):
 
 
 class StaleReceipt(Exception):
-    """At least one receipt of a batch is no longer held, so the batch must be settled one by one."""
+    """At least one receipt of a batch is no longer valid, so the batch must be settled one by one."""
 
 
 class DamagedRow(NamedTuple):
@@ -160,7 +158,7 @@ def _insert_one(conn: ClockedConnection, queues: QueueIds, packed: PackedMessage
 def bury_damaged(conn: ClockedConnection, node: int, damaged: Iterable[DamagedRow]) -> None:
     """Turn undecodable rows into dead letters that have the original bytes as their body."""
     for receipt, reason, data in damaged:
-        state = _held(conn, node, receipt)
+        state = _claimed_state(conn, node, receipt)
         if state is not None:
             shown = damaged_message(receipt.key, data, queue_name(conn, state.queue))
             conn.execute("update message set data=? where key=?", (_encode(shown), receipt.key))
@@ -198,8 +196,8 @@ def any_cancellation(conn: ClockedConnection) -> bool:
 
 
 def settle_one(conn: ClockedConnection, node: int, receipt: Receipt, verdict: Verdict) -> StateRow | None:
-    """Apply a verdict and return the state that the message had, or None if the receipt is no longer held."""
-    state = _held(conn, node, receipt)
+    """Apply a verdict and return the state that the message had, or None if the receipt is no longer valid."""
+    state = _claimed_state(conn, node, receipt)
     if state is None:
         return None
     _apply_verdict(conn, receipt.key, state, verdict)
@@ -213,7 +211,7 @@ def retry_in_lane(conn: ClockedConnection, node: int, receipt: Receipt, follow_u
     receipt of the replaced message could match a later claim of the retry.
     """
     key = receipt.key
-    state = _held(conn, node, receipt)
+    state = _claimed_state(conn, node, receipt)
     if state is None or not is_retry_in_lane(decode_message(_data_of(conn, key)), follow_up):
         return False
     conn.execute("delete from claimed where key=?", (key,))
@@ -236,7 +234,7 @@ def _data_of(conn: ClockedConnection, key: int | str) -> bytes:
     return data
 
 
-def _held(conn: ClockedConnection, node: int, receipt: Receipt) -> StateRow | None:
+def _claimed_state(conn: ClockedConnection, node: int, receipt: Receipt) -> StateRow | None:
     """Return the state row of a claim, or None if `node` no longer holds the message under this receipt."""
     row = conn.execute(
         "select queue, rank, attempt, crashes from claimed where key=? and attempt=? and node=?", (*receipt, node)
@@ -259,7 +257,7 @@ def _apply_verdict(conn: ClockedConnection, key: int | str, state: StateRow, ver
 
     if verdict.interruption:
         count_start(conn, key, verdict.interruption)
-    release(conn, key, state, verdict.after_s)
+    requeue(conn, key, state, verdict.after_s)
 
 
 def bury_acknowledged(conn: ClockedConnection, queues: QueueIds, message: Message, verdict: Bury) -> None:
@@ -285,7 +283,7 @@ def insert_stored(conn: ClockedConnection, queues: QueueIds, stored: StoredMessa
 def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bury, buried_at: float) -> None:
     """Add the state row of a dead letter, a failure or a parked message.
 
-    Unless it is parked, it gets a *position*, which is the unique microsecond of its burial, and a *group*, which it
+    Unless it is parked, it gets a position, which is the unique microsecond of its burial, and a group, which it
     shares with others that have the same task and error.
     """
     data = _data_of(conn, key)
@@ -323,7 +321,7 @@ def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bur
 def _next_position_and_group(conn: ClockedConnection, now: float, task: str, verdict: Bury) -> tuple[int, str]:
     """Return a position after all earlier ones, and the letter's group.
 
-    If the letter would need a new group and there are already `GROUPS_MAX`, it goes into a shared *mixed* group.
+    If the letter would need a new group and there are already `GROUPS_MAX`, it goes into a shared mixed group.
     """
     conn.execute(
         "insert into meta(name, value) values('dead_position', ?) "
@@ -344,7 +342,7 @@ def count_start(conn: ClockedConnection, key: int | str, cause: Cause) -> None:
     conn.execute("update message set history=? where key=?", (after(history, cause), key))
 
 
-def release(conn: ClockedConnection, key: int | str, row: StateRow, after_s: float) -> None:
+def requeue(conn: ClockedConnection, key: int | str, row: StateRow, after_s: float) -> None:
     """Requeue a message whose state row was deleted. Its key preserves its original position."""
     due_at = conn.clock.wall() + after_s if after_s > 0 else None
     enqueue(conn, key, row, due_at)
