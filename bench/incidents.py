@@ -31,7 +31,7 @@ LISTINGS = {
     "failures of one error": lambda operations, _: operations.failures.list(FailureFilter(error="OSError")),
     "search in failures": lambda operations, _: operations.failures.list(FailureFilter(search="nothing")),
     "one failure": lambda operations, _: operations.failures.find("order-500"),
-    "dead letters": lambda operations, _: operations.dead_letters.list(),
+    "dead letters": lambda operations, _: operations.failures.list(FailureFilter(dead=True, parked=True)),
     "queue depths": lambda operations, _: operations.queues.list(),
     "waiting tasks": lambda operations, _: operations.queues.search(QUEUE),
     "search in a queue": lambda operations, _: operations.queues.search(QUEUE, WaitingFilter(search="nothing")),

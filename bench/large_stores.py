@@ -32,7 +32,7 @@ from celeriac._core.model.ids import new_id
 from celeriac._core.runtime.batches import batched
 from celeriac.console.cluster import Cluster
 from celeriac.console.metrics import ClusterMetrics
-from celeriac.operations import Operations, WorkflowFilter
+from celeriac.operations import FailureFilter, Operations, WorkflowFilter
 from celeriac.operations.tasks.listing import Tab, TaskFilter
 from support.apps.counted_jobs import make_app
 from support.large_stores import STORES, WEEK_S
@@ -101,7 +101,7 @@ def operations_of(app):
         "failures.groups": ops.failures.groups,
         "failures.list": ops.failures.list,
         "failures.retry": lambda: ops.failures.retry(["unknown"]),
-        "dead_letters.list": ops.dead_letters.list,
+        "failures.list, dead": partial(ops.failures.list, FailureFilter(dead=True, parked=True)),
         "workflows.list": ops.workflows.list,
         "cancel, unknown": lambda: ops.workflows.cancelling("unknown").preview(),
         "workflows.graph": lambda: ops.workflows.graph(delayed.id),

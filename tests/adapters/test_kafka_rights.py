@@ -228,7 +228,7 @@ def test_the_printed_rights_are_enough(tenant, options):
     eventually(failed.successful, WAIT_S)
 
     unknown = site.task("of_the_next_release").delay()
-    eventually(lambda: unknown.id in output_of(site, "queues", "dead", "--json"), WAIT_S)
+    eventually(lambda: unknown.id in output_of(site, "failures", "list", "--parked", "--json"), WAIT_S)
     assert tenant.broker(**options).admin.drop([unknown.id]) == 1
     assert [each["queue"] for each in json.loads(output_of(site, "queues", "--json"))] == ["q"]
     findings = output_of(site, "doctor")

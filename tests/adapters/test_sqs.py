@@ -311,7 +311,7 @@ def test_the_retry_of_a_chord_whose_body_was_refused_does_not_deny_that_it_can_r
     with harness.staged(tmp_path, **given, task_keep_failures=False) as stage:
         stage.begin()
         chord([stage.task("add", 1, 2)], stage.task("total").set(queue="missing"), app=stage.app).delay()
-        letters = stage.app.operations.dead_letters
-        (letter,) = eventually(letters.list, 60)
+        letters = stage.app.operations.failures
+        (letter,) = eventually(lambda: letters.list().tasks, 60)
         (warning,) = letters.retrying([letter.message.id]).preview().warnings
         assert "its body is sent again" in warning

@@ -147,7 +147,7 @@ def test_the_printed_policy_is_enough_and_a_denied_queue_does_not_stop_the_worke
         assert site.task("add", 5, 6).delay().get(harness.WAIT_S) == 11
         assert "queue secret cannot be read" in worker.output()
         assert "does not answer" not in worker.output()
-        assert "celeriac-parked cannot be listed" in site.cli("queues", "dead").stderr
+        assert "celeriac-parked cannot be listed" in site.cli("failures", "list", "--parked").stderr
         assert site.app.operations.queues.get("celery").parked == 0
         withdrawn.clear()
         eventually(lambda: site.app.operations.queues.get("celery").parked == 1, 30)

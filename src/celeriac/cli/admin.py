@@ -9,6 +9,7 @@ import click
 
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.find_app import cwd_in_path
+from celeriac.cli.output import as_data
 from celeriac.cli.params import SINCE
 
 if TYPE_CHECKING:
@@ -37,6 +38,20 @@ def open_operations(app: Celeriac) -> Operations:
     ctx.call_on_close(operations.close)
     ctx.with_resource(cwd_in_path())  # the task modules are imported to find out what to hide
     return operations
+
+
+def report_missing_database(app: Celeriac, empty_json: object) -> bool:
+    """Print a notice and return True if the database does not exist. Opening it would create an empty one.
+
+    `empty_json` is then printed as the command's answer, unless it is None.
+    """
+    file = app._celeriac.operations.servers.missing_database()
+    if file is None:
+        return False
+    click.echo(f"There is no database {file} yet: nothing was ever sent to it.", err=True)
+    if empty_json is not None:
+        click.echo(as_data.dump(empty_json))
+    return True
 
 
 def print_history_hint() -> None:

@@ -25,6 +25,8 @@ def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
         click.option("--since", type=cli_params.SINCE, help="Only failures since then: 15m, 2h, 7d, or an ISO time."),
         click.option("--until", "--before", "until", type=cli_params.SINCE, help="Only failures up to then."),
         match_option(),
+        click.option("--dead", is_flag=True, help="Only dead letters."),
+        click.option("--parked", is_flag=True, help="Only parked tasks, which no other option selects."),
     )):  # fmt: skip
         command = option(command)
     return command
@@ -32,11 +34,11 @@ def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def selection_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the parameters that `selected_failures` takes: `ids`, `wanted` and `everything`."""
-    command = click.option("--all", "everything", is_flag=True, help="All failures and dead letters.")(command)
+    command = click.option("--all", "everything", is_flag=True, help="All but parked tasks.")(command)
     return click.argument("ids", nargs=-1, metavar="[ID]... | -")(filter_options(command))
 
 
 def selected_failures(ids: Sequence[str], wanted: FailureFilter, *, everything: bool) -> list[str] | FailureFilter:
     """Return the ids or the filter of an action. Raises CommandError."""
-    options = "--task, --error, --group, --queue, --since, --until, --match"
+    options = "--task, --error, --group, --queue, --since, --until, --match, --dead, --parked"
     return read_selection(ids, wanted, options, everything=everything)

@@ -44,7 +44,7 @@ _EXPLANATIONS: Mapping[Obstacle, str] = {
     "ordered": "Celery would not keep the order",
     "paused": "Celery would ignore the pause",
     "shared": "it waits to share a run with equal calls, and Celery would run each",
-    "parked": "a worker could not run it; see `queues dead`",
+    "parked": "a worker could not run it; see `failures --parked`",
 }
 
 

@@ -40,9 +40,8 @@ from celeriac.operations.bulk import BulkAction, BulkReport
 from celeriac.operations.connections import Connections
 from celeriac.operations.deployment.release import ReleaseOperations, ReleaseReport, StrandedCalls
 from celeriac.operations.deployment.servers import SchemaChange, ServerOperations
-from celeriac.operations.failed.dead_letters import DeadLetterOperations
 from celeriac.operations.failed.failures import FailureList, FailureOperations, FailureSummary
-from celeriac.operations.failed.selection import DeadLetterFilter, DeadTask, FailureFilter
+from celeriac.operations.failed.selection import DeadTask, FailureFilter
 from celeriac.operations.messages import TaskMessage
 from celeriac.operations.monitoring.activity import ActivityOperations, ActivityPoint, ActivityReport, TaskTotals
 from celeriac.operations.monitoring.health import HealthOperations, HealthWarning
@@ -85,7 +84,6 @@ __all__ = [
     "BulkAction",
     "BulkReport",
     "CurrentRun",
-    "DeadLetterFilter",
     "DeadTask",
     "FailedStep",
     "Failure",
@@ -189,11 +187,9 @@ class Operations:
         self.durable = DurableOperations(connections, self.tasks)
         """The retry of a failed durable task from a step."""
         self.failures = FailureOperations(connections, self.tasks)
-        """The tasks that have failed and can be retried."""
+        """The tasks that can be retried: failures, dead letters and parked tasks."""
         self.timelines = TimelineOperations(connections, self.tasks, canvases, self.workers, self.failures)
         """What a task has done over all its runs, what it waits for, and why it has failed."""
-        self.dead_letters = DeadLetterOperations(connections, self.tasks)
-        """The tasks that workers have given up or do not know."""
         self.task_list = TaskList(connections, self.queues, self.workers, self.failures)
         """The tasks in every state under one search, as the console lists them."""
 

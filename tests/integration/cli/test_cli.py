@@ -152,27 +152,27 @@ def test_crashed_tasks_are_listed_searched_revived_and_dropped(celeriac: Program
     sent = [celeriac("-A", "proj", "call", "proj.die").stdout.strip() for _ in range(2)]
 
     def dead() -> list[Any]:
-        return list(data(celeriac("-A", "proj", "queues", "dead", "--json")))
+        return list(data(celeriac("-A", "proj", "failures", "list", "--json")))
 
     eventually(lambda: len(dead()) == 2, within_s=25, what="both are dead letters")
     letter = dead()[0]
     assert letter["id"] in sent
     assert "signal 9" in letter["reason"]
-    shown = celeriac("-A", "proj", "queues", "dead", "--search", "PROJ.DIE").stdout
+    shown = celeriac("-A", "proj", "failures", "list", "--match", "PROJ.DIE").stdout
     assert all(task_id in shown for task_id in sent)
     assert "proj.die" in shown
-    assert celeriac("-A", "proj", "queues", "dead", "--search", "nothing like it").stdout.startswith(
-        "No matching dead letters"
+    assert celeriac("-A", "proj", "failures", "list", "--match", "nothing like it").stdout.startswith(
+        "No matching failures"
     )
 
     celeriac("-A", "proj", "queues", "pause", "celery")
-    assert celeriac("-A", "proj", "queues", "revive", sent[0]).stdout == "Retried 1 dead letter.\n"
+    assert celeriac("-A", "proj", "retry", sent[0]).stdout == "Retried 1 task.\n"
     queues = data(celeriac("-A", "proj", "queues", "--json"))
     assert [(row["ready"], row["blocked"]) for row in queues] == [(0, 1)]  # the queue is paused
-    refused = celeriac("-A", "proj", "queues", "drop", "--all")
+    refused = celeriac("-A", "proj", "failures", "delete", "--all")
     assert refused.returncode == 2
     assert "-f" in refused.stderr
-    assert celeriac("-A", "proj", "queues", "drop", "--all", "-f").stdout == "Deleted 1 dead letter.\n"
+    assert celeriac("-A", "proj", "failures", "delete", "--all", "-f").stdout == "Deleted 1 task.\n"
     assert dead() == []
 
 
@@ -201,7 +201,7 @@ print(result.parent.id, result.id)
     )
     first, last = done.stdout.split()
     assert "RuntimeError" in celeriac("-A", "proj", "result", last).stderr
-    assert celeriac("-A", "proj", "queues", "revive", first).stdout == "Retried 1 dead letter.\n"
+    assert celeriac("-A", "proj", "retry", first).stdout == "Retried 1 task.\n"
     told = [json.loads(celeriac("-A", "proj", "result", one, "--json").stdout) for one in (first, last)]
     assert [answer["state"] for answer in told] == ["PENDING", "PENDING"]
 
@@ -218,10 +218,10 @@ def test_a_task_of_unknown_name_is_parked_and_its_result_says_so(celeriac: Progr
 
     eventually(lambda: "parked" in answer(), within_s=20, what="the task is parked")
     assert f"retry {task_id}" in answer()
-    shown = celeriac("-A", "proj", "queues", "dead").stdout
+    shown = celeriac("-A", "proj", "failures", "list", "--parked").stdout
     assert "parked: " in shown
     assert "(1,)" in shown
-    assert celeriac("-A", "proj", "queues", "revive", task_id).stdout == "Retried 1 dead letter.\n"
+    assert celeriac("-A", "proj", "retry", task_id).stdout == "Retried 1 task.\n"
 
 
 @pytest.mark.proof  # the guide to the command line runs these commands too
@@ -265,14 +265,14 @@ def test_ids_by_the_thousand_pass_through_a_pipe(celeriac: Program, folder: Path
         "app.close()\n"
     )
     subprocess.run([sys.executable, "-c", fill], cwd=folder, env=environment(), check=True, timeout=RUN_S)
-    ids = celeriac("-A", "proj", "queues", "dead", "--ids", "-n", "0").stdout
+    ids = celeriac("-A", "proj", "failures", "list", "--ids", "-n", "0").stdout
     assert len(ids.split()) == 3000
-    shown = celeriac("-A", "proj", "queues", "dead", "-n", "5")
+    shown = celeriac("-A", "proj", "failures", "list", "-n", "5")
     assert len(shown.stdout.splitlines()) == 10
     assert "of 3,000" in shown.stderr
-    done = celeriac("-A", "proj", "queues", "revive", "-", stdin=ids)
-    assert done.stdout == "Retried 3,000 dead letters.\n"
-    missing = celeriac("-A", "proj", "queues", "drop", "-f", *ids.split()[:2])
+    done = celeriac("-A", "proj", "retry", "-", stdin=ids)
+    assert done.stdout == "Retried 3,000 tasks.\n"
+    missing = celeriac("-A", "proj", "failures", "delete", "-f", *ids.split()[:2])
     assert missing.returncode == 1
     assert "Skipped 2 ids" in missing.stderr
 
@@ -342,7 +342,7 @@ def test_a_terminal_gets_colours_unless_disabled_and_is_asked_before_a_purge(cel
 
 
 def test_read_only_commands_create_no_database_file(celeriac: Program, folder: Path):
-    for words in (["queues"], ["queues", "peek", "celery"], ["queues", "dead"]):
+    for words in (["queues"], ["queues", "peek", "celery"], ["failures"], ["failures", "list"]):
         done = celeriac("-A", "proj", *words)
         assert done.returncode == 0
         assert "no database" in done.stderr

@@ -5,6 +5,7 @@ import pytest
 from celeriac import Celeriac, uuid
 from celeriac.cli import main
 from celeriac.exceptions import Reject
+from celeriac.operations import FailureFilter
 from celeriac.testing import start_worker
 from support.waiting import WAIT_S, eventually
 
@@ -33,11 +34,11 @@ def test_results_errors_and_dead_letters_are_printed_without_control_characters(
         value, error, _ = (job.apply_async([end], argsrepr=f"({TEXT})") for end in ("value", "error", "rejection"))
         for result in (value, error):
             result.get(WAIT_S, propagate=False)
-        eventually(app.operations.dead_letters.list)
+        eventually(lambda: app.operations.failures.list(FailureFilter(dead=True)).tasks)
     capsys.readouterr()
     main(["result", value.id], app=app)
     assert capsys.readouterr().out == f"{SHOWN}\n"
-    for command in (["result", error.id, "--traceback"], ["queues", "dead"]):
+    for command in (["result", error.id, "--traceback"], ["failures", "list", "--dead"]):
         main(command, app=app)
         printed = "".join(capsys.readouterr())
         assert "title" in printed

@@ -72,7 +72,7 @@ def test_every_link_leads_to_a_page_and_a_heading_of_the_site(site):
 def test_the_references_have_every_setting_and_command(site):
     assert [name for name in SETTINGS if f"`{name}`" not in site.pages["reference/setup/settings.md"]] == []
     commands = site.pages["reference/setup/commands.md"]
-    assert [name for name in [*COMMANDS, "chaos", "queues revive"] if f"Usage: celeriac {name}" not in commands] == []
+    assert [name for name in [*COMMANDS, "chaos", "failures delete"] if f"Usage: celeriac {name}" not in commands] == []
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:pkg_resources")  # from importing Pyramid

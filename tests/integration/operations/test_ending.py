@@ -21,7 +21,7 @@ ACTIONS = {
     "delete": lambda operations, task_id: operations.queues.deleting(QUEUE, task_id).run(),
     "purge": lambda operations, _: operations.queues.purge(QUEUE),
     "revoke": lambda operations, task_id: operations.tasks.revoke(task_id),
-    "drop": lambda operations, task_id: operations.dead_letters.drop(task_id),
+    "drop": lambda operations, task_id: operations.failures.delete(task_id).count,
 }
 ENDINGS = [
     *((action, wait) for action in ("delete", "purge", "revoke") for wait in ("countdown", "retry")),

@@ -90,12 +90,12 @@ def test_waiting_claimed_and_dead_calls_get_the_same_answers(app, capsys):
     assert found_in(app, "running") == expected
 
     broker.settle([Settlement(each.receipt, Bury("given up")) for each in deliveries])
-    assert main(["queues", "dead", "--match", ACME, "--ids"], app=app) == 0
+    assert main(["failures", "list", "--match", ACME, "--ids"], app=app) == 0
     printed = capsys.readouterr()
     assert set(printed.out.split()) == selected
     assert f"{undecided} tasks may match" in printed.err
 
-    assert main(["queues", "dead", "--match", ACME, "--ids", "-n", "1"], app=app) == 0
+    assert main(["failures", "list", "--match", ACME, "--ids", "-n", "1"], app=app) == 0
     assert "-n 0 shows all" in capsys.readouterr().err
 
 

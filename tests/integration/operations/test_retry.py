@@ -22,7 +22,7 @@ from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.exceptions import InvalidArgument
 from celeriac.exceptions import TimeoutError as ResultTimeout
-from celeriac.operations import DeadLetterFilter, FailureFilter
+from celeriac.operations import FailureFilter
 from celeriac.operations.failed import actions as letter_actions
 from celeriac.result import diagnosis
 from support.apps.deploy_jobs import make_app
@@ -300,7 +300,7 @@ def test_an_interrupted_command_is_repeated_for_the_rest(app, tmp_path: Path, ca
 
 
 @pytest.mark.parametrize("app", ["sqlite", "redis"], indirect=True)
-def test_the_filter_of_dead_letters_covers_parked_messages_in_steps_and_no_failures(app, monkeypatch):
+def test_the_filter_of_dead_letters_and_parked_messages_covers_them_in_pages_and_no_failures(app, monkeypatch):
     monkeypatch.setattr(letter_actions, "PAGE_SIZE", 2)
     seed_failures(app, range(2))
     broker, progress = app._celeriac.producer.broker(), []
@@ -309,7 +309,7 @@ def test_the_filter_of_dead_letters_covers_parked_messages_in_steps_and_no_failu
         (taken,) = broker.take(["celery"], 1, 0)
         broker.settle([Settlement(taken.receipt, Bury("given up", parked=number > 0))])
     assert app.operations.failures.retrying(FailureFilter()).preview().count == 3
-    action = app.operations.dead_letters.retrying(DeadLetterFilter())
+    action = app.operations.failures.retrying(FailureFilter(dead=True, parked=True))
     assert action.preview().count == 6
     action.run(on_progress=progress.append)
     assert progress == [1, 3, 5, 6]
@@ -396,9 +396,11 @@ def test_a_broker_without_failures_says_so_and_retries_its_dead_letters(request,
     urls = {"broker_url": url_of(request, "rabbit", tmp_path), "result_backend": url_of(request, "redis", tmp_path)}
     with deployed(tmp_path, **urls, state_backend=tmp_path.as_uri(), task_acks_on_failure=False) as app:
         result = app.tasks["shop.charge"].delay(1)
-        eventually(lambda: app.operations.dead_letters.list() and result.failed(), WAIT_S)
-        assert main(["failures"], app=app) == 69
-        assert "does not keep failures" in capsys.readouterr().err
+        eventually(lambda: app.operations.failures.list().tasks and result.failed(), WAIT_S)
+        assert main(["failures"], app=app) == 0
+        printed = capsys.readouterr()
+        assert "does not keep failures" in printed.err
+        assert "1 task in 1 group" in printed.out
         app.backend.mark_as_failure("other", KeyError())
         assert "does not keep failures" in command(app, capsys, "retry", "other", code=1)["skipped"]["other"]
         (tmp_path / "fixed").touch()

@@ -12,7 +12,7 @@ from celeriac import Celeriac
 from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.exceptions import Reject
-from celeriac.operations import DeadLetterFilter, Operations
+from celeriac.operations import FailureFilter, Operations
 from support.console import serving
 from support.memory_app import drain, plain_environment
 
@@ -55,37 +55,37 @@ ACTIONS = {
     "purge": Action(
         lambda ops: ops.queues.purge("mail"), "purge -f -Q mail", "queues/purge", {"queue": "mail"}, {"mail": []}
     ),
-    "revive by id": Action(
-        lambda ops: ops.dead_letters.revive("first"),
-        "queues revive first",
+    "retry by id": Action(
+        lambda ops: ops.failures.retry("first"),
+        "retry first",
         "failures/retry",
         {"ids": ["first"]},
         FIRST_REVIVED,
     ),
-    "revive by text": Action(
-        lambda ops: ops.dead_letters.revive(DeadLetterFilter(search="APPLE")),
-        "queues revive --search APPLE",
+    "retry by text": Action(
+        lambda ops: ops.failures.retry(FailureFilter(search="APPLE")),
+        "retry -y --match APPLE",
         "failures/retry",
         {"match": {"search": "APPLE"}},
         FIRST_REVIVED,
     ),
-    "revive all": Action(
-        lambda ops: ops.dead_letters.revive(DeadLetterFilter()),
-        "queues revive --all",
+    "retry all": Action(
+        lambda ops: ops.failures.retry(FailureFilter()),
+        "retry -y --all",
         "failures/retry",
         {"match": {}},
         {**FIRST_REVIVED, "celery": ["first", "second"], "dead": [], "second": "PENDING"},
     ),
-    "drop by id": Action(
-        lambda ops: ops.dead_letters.drop(["second"]),
-        "queues drop second",
+    "delete by id": Action(
+        lambda ops: ops.failures.delete(["second"]),
+        "failures delete second",
         "failures/delete",
         {"ids": ["second"]},
         {"dead": ["first"]},
     ),
-    "drop by queue": Action(
-        lambda ops: ops.dead_letters.drop(DeadLetterFilter(queue="celery")),
-        "queues drop -f --queue celery",
+    "delete by queue": Action(
+        lambda ops: ops.failures.delete(FailureFilter(queue="celery")),
+        "failures delete -f --queue celery",
         "failures/delete",
         {"match": {"queue": "celery"}},
         {"dead": []},
@@ -120,7 +120,9 @@ def state_of(app: Celeriac) -> dict[str, Any]:
     return {
         **{name: [each.message.id for each in operations.queues.peek(name)] for name in ("celery", "mail")},
         "paused": [depth.queue for depth in operations.queues.list() if depth.paused],
-        "dead": sorted(each.message.id for each in operations.dead_letters.list()),
+        "dead": sorted(
+            each.message.id for each in operations.failures.list(FailureFilter(dead=True, parked=True)).tasks
+        ),
         **{name: operations.results.status(name).state for name in ("first", "after-first", "second", "waiting")},
     }
 
@@ -159,7 +161,7 @@ def test_the_console_pauses_lists_and_resumes_a_task(app, drain):
 
 def test_ids_together_with_a_filter_are_refused_by_the_command_and_the_console(app, drain):
     fill(app, drain)
-    assert main(["queues", "drop", "first", "--queue", "mail"], app=app) == 2
+    assert main(["failures", "delete", "first", "--queue", "mail"], app=app) == 2
     with serving(console_app(app)) as client:
         response = client.post("/api/failures/delete", json={"ids": ["first"], "match": {"queue": "mail"}})
     assert (response.status_code, response.json()["field"]) == (400, "ids")
@@ -170,7 +172,7 @@ def test_the_command_and_the_console_look_at_the_broker_that_workers_read(app, d
     fill(app, drain)
     urls = {"broker_read_url": app.conf.broker_url, "broker_write_url": f"sqlite:///{tmp_path}/other.db"}
     with Celeriac(set_as_current=False, **urls) as split, serving(console_app(split)) as client:
-        assert main(["queues", "dead", "--ids"], app=split) == 0
+        assert main(["failures", "list", "--ids"], app=split) == 0
         listed = [letter["id"] for letter in client.get("/api/tasks?tab=failed").json()["tasks"]]
     assert sorted(listed) == sorted(capsys.readouterr().out.split()) == BEFORE["dead"]
 
@@ -198,7 +200,7 @@ def test_only_the_command_unpickles_a_dead_letter_to_find_its_chain(app, drain, 
     drain(app)
     trap.path.unlink()
     if way == "command":
-        assert main(["queues", "revive", "--all"], app=app) == 0
+        assert main(["retry", "-y", "--all"], app=app) == 0
     else:
         with serving(console_app(app)) as client:
             assert client.post("/api/failures/retry", json={"match": {}}).json() == {"count": 1}

@@ -12,7 +12,7 @@ import pytest
 from celeriac import Celeriac, chain, chord, group
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.operations import InvalidArgument, WaitingFilter, WorkflowFilter, WorkflowSummary
+from celeriac.operations import FailureFilter, InvalidArgument, WaitingFilter, WorkflowFilter, WorkflowSummary
 from celeriac.result import Progress
 from celeriac.testing.worker import start_worker
 from support.apps.shop_jobs import make_app
@@ -118,7 +118,7 @@ def test_a_failed_workflow_is_listed_and_explained_until_its_step_is_retried(sho
     stock.write_text("1")
     operations.queues.pause("celery")
     eventually(lambda: not operations.workers.running(), WAIT_S)
-    assert operations.dead_letters.revive(steps) == len(steps)
+    assert operations.failures.retry(steps).count == len(steps)
     assert listed(shop, "failed") == {}
     operations.queues.resume("celery")
     becomes(lambda: listed(shop), {})
@@ -154,7 +154,7 @@ def test_an_open_workflow_is_listed_from_its_first_step_and_why_knows_when_waiti
     )
 
     stock.write_text("1")
-    shop.operations.dead_letters.revive(reason.failed_id)
+    shop.operations.failures.retry(reason.failed_id)
     assert set(listed(shop, "running")) == {hanging.id, body.id, members.id}
     assert shop.operations.tasks.why(body.id).kind == "earlier_step"
     gate.touch()
@@ -249,7 +249,12 @@ def test_a_dismissed_workflow_leaves_the_list_unless_its_failure_is_kept(request
     ):
         steps = app.signature("reviewed", (str(tmp_path / "stock"),)), app.signature("add", (1, 1), immutable=True)
         first, second = (chain(*(step.clone() for step in steps)).delay() for _ in range(2))
-        eventually(lambda: len(listed(app, "failed")) == len(app.operations.dead_letters.list()) == 2, WAIT_S)
+        eventually(
+            lambda: (
+                len(listed(app, "failed")) == len(app.operations.failures.list(FailureFilter(dead=True)).tasks) == 2
+            ),
+            WAIT_S,
+        )
         expired = chain(steps[1].clone().set(expires=-1), steps[1].clone()).delay()
         eventually(lambda: expired.id in listed(app, "failed"), WAIT_S)
         assert [listed(app)[each.id].can_retry for each in (first, expired)] == [True, False]

@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from celeriac import chord
+from celeriac.operations import FailureFilter
 from support.doctor import doctor, write
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
@@ -163,7 +164,7 @@ def test_a_chord_whose_body_redis_refuses_fails_and_calls_its_error_callback(
         assert "lacks permission" in str(result.get(WAIT_S, propagate=False))
         eventually(lambda: lines(tmp_path / "alarm"))
         eventually(result.parent.ready)
-        (letter,) = eventually(jobs["app"].operations.dead_letters.list)
+        (letter,) = eventually(lambda: jobs["app"].operations.failures.list(FailureFilter(dead=True)).tasks)
         assert letter.reason.startswith("a retry runs this task again")
     finally:
         worker.kill_all()

@@ -17,17 +17,17 @@ def dead_letters_are_found_and_revived(stage: Stage, *, letters: int) -> None:
     worker = stage.start("-c", "2")
     eventually(lambda: stage.count("dead") == letters, 10 + 5 * letters)
     assert len(lines(stage.folder / "fatal")) == 3 * letters
-    listed = stage.command_json("queues", "dead", "-n", "0")
+    listed = stage.command_json("failures", "list", "-n", "0")
     assert {letter["id"] for letter in listed} == set(doomed)
     assert all("SIGKILL" in letter["reason"] for letter in listed)
-    (match,) = stage.command_json("queues", "dead", "--search", "customer-1'")
+    (match,) = stage.command_json("failures", "list", "--match", "customer-1'")
     assert match["id"] == doomed[1]
-    assert len(stage.command_json("queues", "dead", "--task", "jobs.fatal_unless", "-n", "2")) == 2
+    assert len(stage.command_json("failures", "list", "--task", "jobs.fatal_unless", "-n", "2")) == 2
     Path(stage.folder / "repaired").touch()
-    assert "Retried 1 dead letter" in stage.command("queues", "revive", doomed[1])
+    assert "Retried 1 task" in stage.command("retry", doomed[1])
     assert jobs.app.AsyncResult(doomed[1]).get(timeout=20) == "customer-1"
     assert stage.count("dead") == letters - 1
-    assert f"Retried {letters - 1}" in stage.command("queues", "revive", "--task", "jobs.fatal_unless")
+    assert f"Retried {letters - 1}" in stage.command("retry", "--yes", "--task", "jobs.fatal_unless")
     for number, task_id in enumerate(doomed):
         assert jobs.app.AsyncResult(task_id).get(timeout=20) == f"customer-{number}"
     assert stage.count("dead") == 0

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from itertools import combinations
 from pathlib import Path
 
+from celeriac.operations import FailureFilter
 from support.scenarios.stage import Stage
 from support.waiting import SCALE, eventually
 
@@ -84,7 +85,7 @@ def the_node_stays_as_it_is(
         print(f"{name}: {samples[0][1]:.1f} MB, then {samples[-1][1]:.1f} MB: {slopes[name]:+.2f} MB per million tasks")
     # The samples are comparable only if no process was replaced.
     assert (worker.node, worker.children) == (node, [child]), stage.logs()
-    assert not jobs.app.operations.dead_letters.list()  # the kept failures are not among them
+    assert not jobs.app.operations.failures.list(FailureFilter(dead=True, parked=True)).tasks
     assert slopes["node"] < slope_mb_max, f"the node grows by {slopes['node']:.2f} MB per million tasks"
     return slopes["node"]
 

@@ -127,8 +127,8 @@ def test_a_global_option_after_the_command_is_explained(option: str, capsys: pyt
         (["worker", "nonsense"], "name=value"),
         (["call", "x", "--eta", "2030-01-01", "--countdown", "3"], "--countdown"),
         (["call", "x", "--eta", "2030-01-02", "--expires", "2030-01-01"], "before its start time"),
-        (["queues", "revive"], "--all"),
-        (["queues", "revive", "--all", "some-id"], "either"),
+        (["retry"], "--all"),
+        (["retry", "--all", "some-id"], "either"),
     ],
 )
 def test_invalid_arguments_give_a_usage_error(words: list[str], said: str, capsys: pytest.CaptureFixture[str]):

@@ -18,8 +18,8 @@ __all__ = ["app", "plain_environment"]
         (lambda ops: ops.queues.get("missing"), NotFound, "queue"),
         (lambda ops: ops.queues.peek("celery", limit=0), InvalidArgument, "limit"),
         (lambda ops: ops.queues.peek("celery", state="running"), InvalidArgument, "state"),
-        (lambda ops: ops.dead_letters.list(limit=-1), InvalidArgument, "limit"),
-        (lambda ops: ops.dead_letters.drop([None]), InvalidArgument, "selection"),
+        (lambda ops: ops.failures.list(limit=-1), InvalidArgument, "limit"),
+        (lambda ops: ops.failures.delete([None]), InvalidArgument, "selection"),
         (lambda ops: ops.activity.report("1y"), InvalidArgument, "period"),
     ],
 )

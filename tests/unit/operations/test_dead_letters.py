@@ -11,7 +11,7 @@ from celeriac import Celeriac, group, signature
 from celeriac._core.model.calls.call import Call
 from celeriac._core.wire.protocol2 import encode_call
 from celeriac.exceptions import Reject
-from celeriac.operations import DeadLetterFilter
+from celeriac.operations import FailureFilter
 from support.memory_app import drain, plain_environment
 
 __all__ = ["drain", "plain_environment"]
@@ -44,7 +44,7 @@ def tasks(app):
 
 
 def revive(app):
-    return app.operations.dead_letters.revive(DeadLetterFilter())
+    return app.operations.failures.retry(FailureFilter(dead=True, parked=True)).count
 
 
 def states(result):

@@ -56,7 +56,7 @@ _NO_PARKING = (
 )
 _NO_QUEUE = (
     "delayed tasks are due for queue %s, which does not exist or is on a lost node. They wait in %s until it is back; "
-    "`celeriac queues dead` shows them"
+    "`celeriac failures list --parked` shows them"
 )
 _UNPARK_INTERVAL_S = 60.0
 """How often parked messages are rescanned even though their count has not changed."""

@@ -8,14 +8,14 @@ from collections.abc import Sequence
 import click
 from msgspec.structs import asdict
 
-from celeriac.cli.admin import open_operations
+from celeriac._core.model.stores.failures import FailureTotals
+from celeriac.cli.admin import open_operations, report_missing_database
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, run_bulk, warn_of_unreadable
 from celeriac.cli.command import CliCommand, CliGroup
-from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.failure_options import filter_options, selected_failures, selection_options
 from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.cli.output.text import counted
+from celeriac.cli.output.text import counted, without_controls
 from celeriac.operations import FailureFilter, Operations
 
 _EPILOG = """
@@ -24,6 +24,7 @@ Examples:
   celeriac -A proj failures                       the groups, the largest first
   celeriac -A proj failures --since 1h --match tenant=acme
   celeriac -A proj failures list --group GROUP    the tasks of one group
+  celeriac -A proj failures list --parked         the tasks that no worker knows
   celeriac -A proj retry --group GROUP
   celeriac -A proj failures delete --error KeyError
 """
@@ -33,11 +34,7 @@ _AS_JSON = click.option("--json", "wants_json", is_flag=True, help="Print JSON."
 def _open(invocation: Invocation) -> Operations:
     operations = open_operations(load_app(invocation))
     if reason := operations.servers.why_no_failures():
-        raise CommandError(
-            f"Nothing can be listed, because {reason}.",
-            f"`{suggest_command('queues dead')}` lists its dead letters.",
-            EXIT_UNAVAILABLE,
-        )
+        notice(invocation, f"Only dead letters and parked tasks can be listed, because {reason}.")
     return operations
 
 
@@ -53,6 +50,10 @@ def failures(ctx: click.Context, /, wanted: FailureFilter, wants_json: bool) -> 
         return None
 
     invocation: Invocation = ctx.obj
+    no_groups = {"groups": [], "totals": asdict(FailureTotals())}
+    if report_missing_database(load_app(invocation), no_groups if wants_json else None):
+        return 0
+
     summary = _open(invocation).failures.groups(wanted, scanned_max=None)
     warn_of_unreadable(summary.unreadable)
 
@@ -67,7 +68,8 @@ def failures(ctx: click.Context, /, wanted: FailureFilter, wants_json: bool) -> 
     if summary.groups:
         total = sum(group.count for group in summary.groups)
         click.echo(f"{counted(total, 'task')} in {counted(len(summary.groups), 'group')}.")
-        click.echo(f"To run a group again: {suggest_command('retry --group GROUP')}")
+        kinds = " --dead" * wanted.dead + " --parked" * wanted.parked
+        click.echo(f"To run a group again: {suggest_command(f'retry{kinds} --group GROUP')}")
     else:
         click.echo("No failures." if wanted == FailureFilter() else "No matching failures.")
 
@@ -86,13 +88,17 @@ def failures(ctx: click.Context, /, wanted: FailureFilter, wants_json: bool) -> 
 @click.pass_obj
 def list_tasks(invocation: Invocation, /, wanted: FailureFilter, limit: int, wants_ids: bool, wants_json: bool) -> int:
     """List the tasks themselves, newest first."""
-    page = _open(invocation).failures.list(wanted, limit=limit or None, scanned_max=None)
+    if report_missing_database(load_app(invocation), [] if wants_json else None):
+        return 0
+
+    operations = _open(invocation)
+    page = operations.failures.list(wanted, limit=limit or None, scanned_max=None)
     warn_of_unreadable(page.unreadable)
 
     if wants_json:
         click.echo(as_data.dump([as_data.dead_letter_to_dict(each) for each in page.tasks]))
     elif wants_ids:
-        click.echo("".join(f"{each.message.id}\n" for each in page.tasks), nl=False)
+        click.echo("".join(f"{without_controls(each.message.id)}\n" for each in page.tasks), nl=False)
     elif not page.tasks:
         click.echo("No matching failures.")
     else:
@@ -101,8 +107,22 @@ def list_tasks(invocation: Invocation, /, wanted: FailureFilter, limit: int, wan
         show_dead_letters(make_display(invocation, time.time()), page.tasks)
 
     if page.next_until is not None:
-        click.echo(f"Showing the newest {len(page.tasks):,} (-n 0 shows all).", err=True)
+        total = _known_total(operations, wanted)
+        of_total = "" if total is None else f" of {total:,}"
+        click.echo(f"Showing the newest {len(page.tasks):,}{of_total} (-n 0 shows all).", err=True)
     return 0
+
+
+def _known_total(operations: Operations, wanted: FailureFilter) -> int | None:
+    """Return the number of selected tasks if the counts of the queues tell it, which they do only for whole kinds."""
+    if wanted != FailureFilter(dead=wanted.dead, parked=wanted.parked):
+        return None
+
+    queues = operations.queues.list()
+    dead_count = sum(queue.dead for queue in queues)
+    if wanted.parked:
+        return sum(queue.parked for queue in queues) + (dead_count if wanted.dead else 0)
+    return dead_count if wanted.dead else dead_count + sum(queue.failed for queue in queues)
 
 
 @failures.command(cls=CliCommand)
@@ -112,7 +132,7 @@ def list_tasks(invocation: Invocation, /, wanted: FailureFilter, limit: int, wan
 def delete(
     invocation: Invocation, /, ids: Sequence[str], wanted: FailureFilter, everything: bool, bulk: BulkOptions
 ) -> int:
-    """Delete failures and dead letters permanently. Use - to read ids from standard input."""
+    """Delete failures, dead letters or parked tasks permanently. Use - to read ids from standard input."""
     selection = selected_failures(ids, wanted, everything=everything)
     action = open_operations(load_app(invocation)).failures.deleting(selection)
     return run_bulk(action, BulkWords("Delete", "Deleted", "task"), bulk, must_confirm=not ids)

@@ -1,4 +1,4 @@
-"""Show and manage queues and dead letters.
+"""Show and manage queues.
 
 The subcommands parse their options, call `Operations` and print the answer. A *key* is the value of the argument by
 which a task is served in turn, ordered or limited, such as ``tenant=acme``. A *depth* is the `QueueCounts` of one
@@ -11,13 +11,13 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from celeriac._core.model.advice.shell import quote
 from celeriac.cli import params as cli_params
-from celeriac.cli.admin import open_operations
+from celeriac.cli.admin import open_operations, report_missing_database
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
 from celeriac.cli.command import CliCommand, CliGroup, pass_json_on
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
@@ -25,15 +25,12 @@ from celeriac.cli.filters import match_option, names_option
 from celeriac.cli.hand_back import run_hand_back
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.cli.output.text import counted, without_controls
+from celeriac.cli.output.text import counted
 from celeriac.cli.typed_options import pass_group
-from celeriac.operations import DeadLetterFilter, NotFound, Operations, QueueCounts, WaitingFilter
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
+from celeriac.operations import NotFound, Operations, QueueCounts, WaitingFilter
 
 _SHOWN = 20
-"""Default number of messages or dead letters listed: about one screen."""
+"""Default number of messages listed: about one screen."""
 _STATE_CHOICE = cli_params.StateChoice({"waiting": "ready", "delayed": "delayed"})
 """The words that ``--state`` accepts, each with the value that a `WaitingFilter` has for that state."""
 
@@ -48,9 +45,6 @@ Examples:
   celeriac -A proj queues move celery --match tenant=acme --to slow
   celeriac -A proj queues delete celery --task proj.mail --dry-run
   celeriac -A proj queues run-now celery ID
-  celeriac -A proj queues dead --match Timeout
-  celeriac -A proj retry ID ID                 run dead letters again
-  celeriac -A proj queues dead --ids -n 0 | celeriac -A proj queues drop -f -
   celeriac -A proj queues pause mail           stop consuming until it is resumed
   celeriac -A proj queues resume mail
   celeriac -A proj queues pause celery --key tenant=acme
@@ -64,7 +58,7 @@ blocked  waits for a limit, for its turn or for the end of a pause
 delayed  waits for its ETA or its retry, or is a suspended durable task
 running  is run by a worker, or claimed for its next free slot
 failed   raised an exception and is kept; see `celeriac failures`
-dead     a dead letter; `dead` shows the reason, `celeriac retry` runs it again
+dead     a worker gave it up; see `celeriac failures --dead`
 parked   unknown task or unfit arguments; waits for a worker with other code
 paused   workers do not consume from the queue
 
@@ -90,7 +84,7 @@ empty    the time until no task is ready, at these rates
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 @click.pass_context
 def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float, wants_json: bool) -> int | None:
-    """Show and manage queues and dead letters."""
+    """Show and manage queues."""
     if ctx.invoked_subcommand is not None:
         if names is not None:  # a filter must never be ignored
             raise click.UsageError(f"-Q does not apply to `{ctx.invoked_subcommand}`; name the queue after it", ctx)
@@ -100,7 +94,7 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float
 
     invocation: Invocation = ctx.obj
     app = load_app(invocation)
-    if _report_missing_database(app, wants_json):
+    if report_missing_database(app, [] if wants_json else None):
         return 0
 
     stats = open_operations(app).queues.stats(names or (), interval_s=interval_s)
@@ -120,24 +114,13 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float
     return 0
 
 
-def _report_missing_database(app: Celeriac, wants_json: bool) -> bool:
-    """Print a notice and return True if the database does not exist. Opening it would create an empty one."""
-    file = app._celeriac.operations.servers.missing_database()
-    if file is None:
-        return False
-    click.echo(f"There is no database {file} yet: nothing was ever sent to it.", err=True)
-    if wants_json:
-        click.echo("[]")
-    return True
-
-
 def _print_hints(invocation: Invocation, depths: Sequence[QueueCounts]) -> None:
     if invocation.quiet or not sys.stdout.isatty():
         return
-    if any(depth.failed for depth in depths):
+    if any(depth.failed or depth.dead for depth in depths):
         click.echo(f"\nTo see why tasks have failed: {suggest_command('failures')}")
-    if any(depth.dead or depth.parked for depth in depths):
-        click.echo(f"\nTo see why tasks are dead or parked: {suggest_command('queues dead')}")
+    if any(depth.parked for depth in depths):
+        click.echo(f"\nTo see why tasks are parked: {suggest_command('failures --parked')}")
     if any(depth.paused for depth in depths):
         click.echo(f"\nTo resume a paused queue: {suggest_command('queues resume QUEUE')}")
 
@@ -167,7 +150,7 @@ _AS_JSON = click.option("--json", "wants_json", is_flag=True, help="Print JSON."
 def peek(invocation: Invocation, /, queue: str, limit: int, force: bool, wants_json: bool) -> int:
     """Show the next messages in QUEUE, in delivery order, without consuming them."""
     app = load_app(invocation)
-    if _report_missing_database(app, wants_json):
+    if report_missing_database(app, [] if wants_json else None):
         return 0
 
     operations = open_operations(app)
@@ -438,89 +421,6 @@ def run_now(
         queue, _waiting_selection(ids, wanted, everything=everything)
     )
     return run_bulk(action, BulkWords("Run", "Made ready", "delayed task"), bulk, must_confirm=not ids)
-
-
-@queues.command(cls=CliCommand)
-@click.argument("queue", required=False)
-@click.option("--task", metavar="NAME", help="Show only this task.")
-@_MATCH
-@_LIMIT
-@click.option("--ids", "wants_ids", is_flag=True, help="Print only the ids, for `revive -` and `drop -`.")
-@_AS_JSON
-@pass_group("wanted", DeadLetterFilter)
-@click.pass_obj
-def dead(invocation: Invocation, /, wanted: DeadLetterFilter, limit: int, wants_ids: bool, wants_json: bool) -> int:
-    """List dead letters and parked messages with their reasons, newest first."""
-    app = load_app(invocation)
-    if _report_missing_database(app, wants_json):
-        return 0
-
-    operations = open_operations(app)
-    # Fetch one extra to find out whether there are more.
-    found = operations.dead_letters.search(wanted, limit=limit + 1 if limit else None)
-    warn_of_unreadable(found.unreadable)
-    dead_letters = found.tasks
-    shown = dead_letters[: limit or None]
-
-    if wants_json:
-        click.echo(as_data.dump([as_data.dead_letter_to_dict(dead_letter) for dead_letter in shown]))
-    elif wants_ids:
-        for dead_letter in shown:
-            click.echo(without_controls(dead_letter.message.id))
-    elif not shown:
-        click.echo("No dead letters." if wanted == DeadLetterFilter() else "No matching dead letters.")
-    else:
-        from celeriac.cli.output.tables import make_display, show_dead_letters
-
-        show_dead_letters(make_display(invocation, time.time()), shown)
-
-    if len(dead_letters) > len(shown):
-        total = sum(depth.dead + depth.parked for depth in operations.queues.list())
-        count = f"of {total:,} " if wanted == DeadLetterFilter() else ""
-        click.echo(f"Showing the newest {limit} {count}(-n 0 shows all).", err=True)
-    return 0
-
-
-def _selection_options(command: Any) -> Any:
-    """Add the parameters that select dead letters: `ids`, `everything`, and a `DeadLetterFilter` as `wanted`."""
-    command = pass_group("wanted", DeadLetterFilter)(command)
-    for option in (
-        _MATCH,
-        click.option("--task", metavar="NAME", help="Select by task name."),
-        click.option("--queue", metavar="QUEUE", help="Select by queue."),
-        click.option("--all", "everything", is_flag=True, help="Select all dead letters."),
-        click.argument("ids", nargs=-1, metavar="[ID]... | -"),
-    ):
-        command = option(command)
-    return command
-
-
-@queues.command(cls=CliCommand)
-@_selection_options
-@bulk_options
-@click.pass_obj
-def revive(
-    invocation: Invocation, /, ids: Sequence[str], wanted: DeadLetterFilter, everything: bool, bulk: BulkOptions
-) -> int:
-    """Retry dead letters and parked messages. Use - to read ids from standard input."""
-    selection = read_selection(ids, wanted, "--queue, --task, --match", everything=everything)
-    action = open_operations(load_app(invocation)).dead_letters.retrying(selection)
-    # Unlike the other actions, this one needs no --yes without a terminal, because existing scripts call it so.
-    must_confirm = not ids and sys.stdin.isatty()
-    return run_bulk(action, BulkWords("Retry", "Retried", "dead letter"), bulk, must_confirm=must_confirm)
-
-
-@queues.command(cls=CliCommand)
-@_selection_options
-@bulk_options
-@click.pass_obj
-def drop(
-    invocation: Invocation, /, ids: Sequence[str], wanted: DeadLetterFilter, everything: bool, bulk: BulkOptions
-) -> int:
-    """Delete dead letters and parked messages permanently. Use - to read ids from standard input."""
-    selection = read_selection(ids, wanted, "--queue, --task, --match", everything=everything)
-    action = open_operations(load_app(invocation)).dead_letters.deleting(selection)
-    return run_bulk(action, BulkWords("Delete", "Deleted", "dead letter"), bulk, must_confirm=not ids)
 
 
 @queues.command(cls=CliCommand)

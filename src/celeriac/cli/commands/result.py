@@ -163,7 +163,8 @@ def _explain_dead_letter(app: Celeriac, answer: ResultSnapshot) -> None:
     servers = app._celeriac.operations.servers
     dead_letter = None
     if answer.state == PENDING and servers.broker_facts().shared and servers.can_administer():
-        dead_letter = open_operations(app).dead_letters.find(answer.id)
+        kept = open_operations(app).failures.find_many([answer.id])
+        dead_letter = next((each for each in kept if not each.failed), None)
 
     if dead_letter is None:
         if reason := reason_for_delay(app.AsyncResult(answer.id)):

@@ -20,6 +20,7 @@ Examples:
   celeriac -A proj retry ID ID
   celeriac -A proj retry --task proj.charge --error KeyError --since 2h --dry-run
   celeriac -A proj retry --match 'timeout tenant=acme' --yes
+  celeriac -A proj retry --parked --task proj.renamed
   celeriac -A proj retry ID --from charge    a durable task, from this step on
 
 A task keeps its id, and its workflow resumes. The id of a chain, group or chord retries all its failed steps. After an
@@ -56,6 +57,6 @@ def retry(
         if not isinstance(selection, list) or len(selection) != 1:
             raise CommandError("--from needs exactly one id.", "Pass the id of a failed durable task.", EXIT_USAGE)
         return run_bulk(operations.durable.retrying(selection[0], from_step=from_step), words, bulk)
-    if not ids and (reason := operations.servers.why_no_failures()):
+    if not (ids or wanted.dead or wanted.parked) and (reason := operations.servers.why_no_failures()):
         notice(invocation, f"Only dead letters are retried, because {reason}.")
     return run_bulk(operations.failures.retrying(selection), words, bulk, must_confirm=not ids)

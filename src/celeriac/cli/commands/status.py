@@ -153,8 +153,7 @@ def _print_kept_failures(app: Celeriac) -> None:
 
     count = sum(queue.failed + queue.dead for queue in operations.queues.list(configured=True))
     if count:
-        command = "queues dead" if operations.servers.why_no_failures() else "failures"
-        click.echo(f"Keeping {counted(count, 'failure')}. For details: {suggest_command(command)}", err=True)
+        click.echo(f"Keeping {counted(count, 'failure')}. For details: {suggest_command('failures')}", err=True)
 
 
 def _show_nodes(invocation: Invocation, app: Celeriac, remote: RemoteOptions) -> int:

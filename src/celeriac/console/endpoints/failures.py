@@ -11,8 +11,7 @@ from celeriac._core.model.message import ErrorSummary
 from celeriac.console.bulk import BulkPage, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, Time, action, query
-from celeriac.operations import DeadLetterFilter, FailureFilter, InvalidArgument
-from celeriac.operations.failed.selection import ParkedFilter
+from celeriac.operations import FailureFilter, InvalidArgument
 from celeriac.operations.tasks.listing import EXAMINED_MAX
 
 
@@ -27,7 +26,6 @@ class _Match(Struct, frozen=True, forbid_unknown_fields=True):
     since: Time | None = None
     until: Time | None = None
     parked: bool | None = None
-    """Whether to select parked messages instead, by `task`, `queue` and `search`."""
 
 
 @query("failures")
@@ -71,14 +69,9 @@ def delete(
     return answer_bulk(cluster.operations.failures.deleting(_selection(ids, match)), step)
 
 
-def _selection(ids: tuple[str, ...], match: _Match | None) -> tuple[str, ...] | DeadLetterFilter:
+def _selection(ids: tuple[str, ...], match: _Match | None) -> tuple[str, ...] | FailureFilter:
     if bool(ids) == (match is not None):
         raise InvalidArgument("ids", "give either a list of task ids, or `match`, which may be {} for all")
     if match is None:
         return ids
-    fields = {name: value for name, value in asdict(match).items() if value is not None and name != "parked"}
-    if not match.parked:
-        return FailureFilter(**fields)
-    if not fields.keys() <= set(ParkedFilter.__struct_fields__):
-        raise InvalidArgument("match", "parked tasks are selected only by `task`, `queue` and `search`")
-    return ParkedFilter(**fields)
+    return FailureFilter(**{name: value for name, value in asdict(match).items() if value is not None})

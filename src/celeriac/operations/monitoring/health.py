@@ -445,7 +445,7 @@ def _of_parked(parked: Mapping[str, int]) -> Sequence[HealthWarning]:
     listed = _listed([f"{name} ({count:,} parked)" for name, count in parked.items()])
     text = (
         f"Tasks are parked, usually because workers do not know their names or arguments, in queues: {listed}. "
-        "`celeriac -A APP queues dead` shows the reasons."
+        "`celeriac -A APP failures list --parked` shows the reasons."
     )
     return [HealthWarning("parked_tasks", text, list(parked))] if parked else []
 

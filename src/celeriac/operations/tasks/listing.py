@@ -30,11 +30,9 @@ from celeriac.operations.bulk import decode_cursor, encode_cursor
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed.failures import FailureOperations
 from celeriac.operations.failed.selection import (
-    DeadLetterFilter,
     DeadTask,
     FailureFilter,
     LetterQuery,
-    ParkedFilter,
     describe_letter,
 )
 from celeriac.operations.messages import TaskMessage, describe_message, listing_limit
@@ -384,9 +382,9 @@ class TaskList:
         return [replace(row, state=states.get(row.id, row.state)) for row in rows]
 
     def _parked(self, selection: TaskFilter) -> TaskPage:
-        return self._dead_letters(ParkedFilter(task=selection.task, queue=selection.queue, search=selection.search))
+        return self._dead_letters(replace(_failure_filter(selection), parked=True))
 
-    def _dead_letters(self, wanted: DeadLetterFilter) -> TaskPage:
+    def _dead_letters(self, wanted: FailureFilter) -> TaskPage:
         """Search the newest dead letters and parked messages."""
         query = LetterQuery(self._connections, wanted)
         letters = self._connections.admin().dead(wanted.queue, EXAMINED_MAX)

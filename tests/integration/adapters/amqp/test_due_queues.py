@@ -270,7 +270,7 @@ def test_a_worker_with_the_printed_permissions_names_a_deleted_queue_whose_tasks
             app.send_task("jobs.note", task_id="retried", countdown=DELAY_S + 0.9)
             eventually(lambda: lines(tmp_path / "noted") == ["retried"], 30)
             eventually(lambda: "delayed tasks are due for queue retired" in worker.output(), 60)
-            assert main(["queues", "dead"], app=app) == 0
+            assert main(["failures", "list", "--parked"], app=app) == 0
             assert "its queue was deleted" in capsys.readouterr().out
             assert main(["retry", *IDS], app=app) == 0
             assert take(vhost, "retired", len(IDS)) == IDS

@@ -88,8 +88,12 @@ class Tenant(Site):
             return bool(self.app.control.ping(timeout=5, limit=1))
         return False
 
+    def dead_or_parked(self) -> set[str]:
+        listed = self.app.operations.failures.list(FailureFilter(dead=True, parked=True))
+        return {each.message.id for each in listed.tasks}
+
     def operate(self) -> None:
-        self.attempt(self.app.operations.dead_letters.list)
+        self.attempt(self.dead_or_parked)
         self.attempt(lambda: self.app.control.ping(timeout=0.5, limit=1))
         self.attempt(lambda: self.app.operations._connections.broker().bus.subscribe(["celeryev/*"]).close())
 
@@ -105,9 +109,7 @@ class Tenant(Site):
         with never_rerun():
             eventually(have_succeeded, WAIT_S)
             assert [result.get(WAIT_S) for result, _ in self.values] == [value for _, value in self.values]
-            eventually(
-                lambda: {each.message.id for each in self.app.operations.dead_letters.list()} == self.letters, WAIT_S
-            )
+            eventually(lambda: self.dead_or_parked() == self.letters, WAIT_S)
 
 
 @pytest.fixture(scope="module")

@@ -103,7 +103,7 @@ def test_no_way_of_looking_deletes_or_doubles_a_message(
             "peek": (command("queues peek celery"), "--force"),
             "forced peek": (command("queues peek celery --force --json"), '"id": "ready"'),
             "queues": (command("queues --json --interval=0"), '"parked": 1'),
-            "dead letters": (command("queues dead --json"), '"id": "dead"'),
+            "dead letters": (command("failures list --dead --json"), '"id": "dead"'),
             "why": (command("why dead"), "dead letter"),
             "task": (command("task parked"), "unknown"),
             "doctor": (command("doctor --peek"), "1 waiting"),

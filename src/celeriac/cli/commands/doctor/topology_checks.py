@@ -38,7 +38,7 @@ _DIFFERENCES = (
         "x-dead-letter-exchange",
         "note",
         "a rejected task goes there, and is also kept as a dead letter. Unknown, expired and crashing tasks do not go "
-        "there; see `celeriac queues dead`",
+        "there; see `celeriac failures --dead --parked`",
     ),
     _Difference(
         "x-delivery-limit",
