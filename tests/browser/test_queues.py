@@ -107,8 +107,8 @@ def test_questions_and_forms_are_closed_with_back(shop, page):
 
 def test_a_move_that_was_cut_off_is_listed_and_can_be_finished(shop, page, site):
     send(shop, ["umbrella"] * 1200)
-    first_step = {"queue": "exports", "to": "slow", "match": {"search": "tenant=umbrella"}, "step": {}}
-    assert page.request.post(f"{site}/console/api/queues/move", data=first_step).json()["count"] == 500
+    first_page = {"queue": "exports", "to": "slow", "match": {"search": "tenant=umbrella"}, "page": {}}
+    assert page.request.post(f"{site}/console/api/queues/move", data=first_page).json()["count"] == 500
     page.goto("#/queues")
     notice = page.locator("#unfinished")
     expect(notice).to_contain_text("move waiting tasks (to: slow, queue: exports, search: tenant=umbrella)")

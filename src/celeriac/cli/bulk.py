@@ -1,7 +1,7 @@
 """The options, the confirmation and the output of every command that changes many tasks.
 
 Such a command builds a `BulkAction`, such as the retry of all failures that match a filter, and passes it to
-`run_bulk`. The action is first previewed, which only counts its tasks. It then runs in *steps*, each of which changes
+`run_bulk`. The action is first previewed, which only counts its tasks. It then runs in *pages*, each of which changes
 one batch of the tasks.
 """
 
@@ -164,12 +164,12 @@ def _warn(warnings: Mapping[str, int]) -> None:
 def _run(action: BulkAction, preview: BulkReport, words: BulkWords) -> BulkReport:
     """Run the action, and print its progress.
 
-    A stop signal ends the action only between two steps. A retry that was interrupted within a step could leave tasks
+    A stop signal ends the action only between two pages. A retry that was interrupted within a page could leave tasks
     that have been sent again and are still listed as failures.
     """
     shown_at = time.monotonic()
 
-    def after_step(count: int) -> None:
+    def after_page(count: int) -> None:
         nonlocal shown_at
         if stop_signals:
             is_mixed = 0 < preview.workflow_count < preview.count
@@ -181,4 +181,4 @@ def _run(action: BulkAction, preview: BulkReport, words: BulkWords) -> BulkRepor
             click.echo(f"{words.done} {count:,} of {preview.count:,}...", err=True)
 
     with collect_stop_signals() as stop_signals:
-        return action.run(preview, after_step)
+        return action.run(preview, after_page)

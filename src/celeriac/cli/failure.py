@@ -1,4 +1,4 @@
-"""CLI errors and exit codes. An error is shown as one line with the cause and one with the next step."""
+"""CLI errors and exit codes. An error is shown as one line with the cause and one with the remedy."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class CommandError(Exception):
 
     Args:
         message: The cause, in one line.
-        hint: The next step, in one line.
+        hint: What to do about it, in one line.
         exit_code: One of the ``EXIT_*`` constants.
         details: Text shown before the message, such as the traceback of the user's module.
     """
@@ -114,7 +114,7 @@ def to_command_error(error: CeleriacError) -> CommandError:
                 return CommandError(" ".join(reason.split()), f"To install it, run: {dependency.command}", exit_code)
 
             has_advice = isinstance(error, OperationalError) and error.has_advice
-            if has_advice or "manage.py migrate" in text:  # the message has the next step
+            if has_advice or "manage.py migrate" in text:  # the message has the remedy
                 return CommandError(text, exit_code=exit_code)
             is_either = kind is BrokerMisconfigured and isinstance(error, BackendMisconfigured)
             return CommandError(text, _EITHER_URL if is_either else hint, exit_code)

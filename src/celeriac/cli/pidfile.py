@@ -95,8 +95,8 @@ def create_pidfile(name: str) -> None:
             # The file holds this process's own id after SIGHUP, and in a container that was restarted.
             if pid != own_pid:
                 if not has_lock or (pid and is_running(pid) and not _is_younger_than_file(pid, fd)):
-                    owner = f"process {pid}" if pid else "another process"
-                    message = f"--pidfile {name}: {owner} is already running."
+                    writer = f"process {pid}" if pid else "another process"
+                    message = f"--pidfile {name}: {writer} is already running."
                     raise CommandError(message, "Stop that process, or choose another path.", EXIT_CANNOT_CREATE)
                 if pid:
                     click.echo(f"Replacing the stale pid file {name}.", err=True)

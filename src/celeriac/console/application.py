@@ -43,7 +43,7 @@ from celeriac.console.access import Authorize, Grant, GrantMiddleware, validate_
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import ApiEndpoint
 from celeriac.operations import InvalidArgument, NotFound
-from celeriac.operations.unfinished import note_step
+from celeriac.operations.unfinished import note_page
 from celeriac.web.asgi import json_response
 from celeriac.web.parameters import read_body, read_query
 from celeriac.web.security import HEALTH_PATH, METRICS_PATH, Access, AccessMiddleware, RequestError
@@ -225,8 +225,8 @@ def _describe_app(cluster: Cluster) -> dict[str, Any]:
 def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], Awaitable[Response]]:
     """Return the route function that reads an endpoint's parameters, calls its handler and logs an action.
 
-    An action on many tasks may be carried out over several requests. Each of them has the parameter ``step``, a
-    `BulkPage`. Until the last step, `note_step` lists the action as unfinished.
+    An action on many tasks may be carried out over several requests. Each of them has the parameter ``page``, a
+    `BulkPage`. Until the last page, `note_page` lists the action as unfinished.
     """
     kind = endpoint.params
     is_action = endpoint.method == "POST"
@@ -238,7 +238,7 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
             params = read_query(request, kind)
 
         # A query or a dry run changes nothing, so it is not logged and leaves the caches as they are.
-        if not is_action or getattr(getattr(params, "step", None), "dry_run", False):
+        if not is_action or getattr(getattr(params, "page", None), "dry_run", False):
             return (await run(params))[0]
 
         # This status is logged if `run` raises an unexpected exception.
@@ -247,9 +247,9 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
         try:
             response, answer = await run(params)
             status = response.status_code
-            if getattr(params, "step", None) is not None and isinstance(answer, dict):
+            if getattr(params, "page", None) is not None and isinstance(answer, dict):
                 user = request.scope["celeriac.grant"].name
-                await run_in_threadpool(note_step, cluster.app, endpoint.path, params, user, answer)
+                await run_in_threadpool(note_page, cluster.app, endpoint.path, params, user, answer)
         except RequestError as error:
             status = error.status
             raise
@@ -283,7 +283,7 @@ def _log_action(
     shown = {
         name: value
         for name, value in asdict(params).items()
-        if value and name not in {"args", "kwargs", "value", "step"}
+        if value and name not in {"args", "kwargs", "value", "page"}
     }
     for name, value in shown.items():
         if isinstance(value, msgspec.Struct):  # a filter

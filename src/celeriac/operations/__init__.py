@@ -17,8 +17,8 @@ as an example. Users import the types of arguments and results from this module.
 - `gateway/` has what the HTTP gateway keeps in the stores.
 
 The modules beside them are shared. `connections.py` opens the servers, `messages.py` describes a message,
-`task_state.py` decides the state of a task, and `state_words.py` has the word for each state. `bulk.py` divides an action on many tasks into steps, and `unfinished.py`
-remembers those that were stopped halfway.
+`task_state.py` decides the state of a task, and `state_words.py` has the word for each state. `bulk.py` divides an
+action on many tasks into pages, and `unfinished.py` remembers those that were stopped halfway.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Actions on many tasks: a count first, and then steps of bounded size."""
+"""Actions on many tasks: a count first, and then pages of bounded size."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from celeriac._core.model.errors import InvalidArgument
 T = TypeVar("T")
 
 PAGE_SIZE = 500
-"""The most tasks that one step reads or changes, so that no transaction blocks the workers for long."""
+"""The most tasks in one page of an action, so that no transaction blocks the workers for long."""
 
 
 class BulkReport(Struct, frozen=True):
-    """What a bulk action, or one step of it, has done or would do."""
+    """What a bulk action, or one page of it, has done or would do."""
 
     count: int = 0
     """The number of tasks. A workflow that was selected as a whole counts as one."""
     cursor: str | None = None
-    """Where to go on: the first step after a preview, the next one after a step, and None after the last."""
+    """Where to go on: the first page after a preview, the next one after a page, and None after the last."""
     warnings: Mapping[str, int] = field(default_factory=dict[str, int])
     """Sentences that the operator should read first, each with the number of tasks that it applies to."""
     skipped: Mapping[str, str] = field(default_factory=dict[str, str])
@@ -37,17 +37,17 @@ class BulkReport(Struct, frozen=True):
 class BulkAction(ABC):
     """An action on the tasks of a selection.
 
-    It holds no state between steps, so any process can carry out the next one. It can be interrupted at any point and
+    It holds no state between pages, so any process can carry out the next one. It can be interrupted at any point and
     repeated, also by several processes at once: each task is changed once. Tasks that arrive after `start` are left alone.
     """
 
     @abstractmethod
     def start(self) -> str:
-        """Return the cursor of the first step, which fixes the newest task that the action may change."""
+        """Return the cursor of the first page, which fixes the newest task that the action may change."""
 
     @abstractmethod
     def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
-        """Carry out one step, or with `dry_run` only count its tasks. A step may count none and not be the last.
+        """Carry out one page, or with `dry_run` only count its tasks. A page may count none and not be the last.
 
         Raises:
             InvalidArgument: `cursor` does not come from this kind of action.
@@ -56,30 +56,32 @@ class BulkAction(ABC):
     def preview(self) -> BulkReport:
         """Count the tasks and change nothing. Pass the report to `run` to leave out those that arrive meanwhile."""
         start = self.start()
-        return msgspec.structs.replace(self._steps(start, None, dry_run=True), cursor=start)
+        return msgspec.structs.replace(self._run_pages(start, None, dry_run=True), cursor=start)
 
     def run(self, preview: BulkReport | None = None, on_progress: Callable[[int], object] | None = None) -> BulkReport:
-        """Carry out all steps.
+        """Carry out all pages.
 
         Args:
             preview: The report of `preview`. By default, the action covers the tasks that are there now.
-            on_progress: Called after each step with the number of tasks changed so far.
+            on_progress: Called after each page with the number of tasks changed so far.
         """
         previewed_cursor = None if preview is None else preview.cursor
-        return self._steps(previewed_cursor or self.start(), on_progress, dry_run=False)
+        return self._run_pages(previewed_cursor or self.start(), on_progress, dry_run=False)
 
-    def _steps(self, cursor: str | None, on_progress: Callable[[int], object] | None, *, dry_run: bool) -> BulkReport:
+    def _run_pages(
+        self, cursor: str | None, on_progress: Callable[[int], object] | None, *, dry_run: bool
+    ) -> BulkReport:
         count = 0
         workflow_count = 0
         warnings = Counter[str]()
         skipped = dict[str, str]()
         while cursor is not None:
-            step = self.run_page(cursor, dry_run=dry_run)
-            count = count + step.count
-            workflow_count += step.workflow_count
-            cursor = step.cursor
-            warnings.update(step.warnings)
-            skipped.update(step.skipped)
+            report = self.run_page(cursor, dry_run=dry_run)
+            count = count + report.count
+            workflow_count += report.workflow_count
+            cursor = report.cursor
+            warnings.update(report.warnings)
+            skipped.update(report.skipped)
             if on_progress is not None:
                 on_progress(count)
         return BulkReport(count, None, dict(warnings), skipped, workflow_count)

@@ -1,6 +1,6 @@
-"""The actions on many tasks that a page has begun and not finished, for example because it was closed.
+"""The actions on many tasks that a browser has begun and not finished, for example because its window was closed.
 
-A page of the web console carries out such an action in *steps*, with one request for each. If the page is closed, the
+The web console carries out such an action with one request for each page of tasks. If its window is closed, the
 action stops halfway. The console lists it, so that an operator can repeat the request for the remaining tasks.
 
 The actions are kept under one key of the state store, so that every console process and every user sees them.
@@ -24,7 +24,7 @@ from celeriac.operations.bulk import digest_of
 log = logging.getLogger("celeriac.operations")
 
 SILENCE_S = 5.0
-"""An action counts as stopped this long after its last step."""
+"""An action counts as stopped this long after its last page."""
 _KEY = "console:unfinished"
 _KEPT_S = 7 * 86400
 _ACTIONS_MAX = 10
@@ -32,35 +32,35 @@ _ATTEMPTS_MAX = 20
 
 
 class UnfinishedAction(Struct, frozen=True):
-    """An action whose last answer said that another step follows."""
+    """An action whose last answer said that another page follows."""
 
     id: str
     path: str
     """The path of the console's endpoint that carries it out."""
     body: dict[str, Any]
-    """The request that repeats it, without a step."""
+    """The request that repeats it, without a page."""
     user: str
     count: int
     """How many tasks it has changed."""
     at: float
-    """The end of its latest step, in POSIX seconds."""
+    """The end of its latest page, in POSIX seconds."""
 
 
 _Actions = dict[str, UnfinishedAction]
 
 
-def note_step(app: AppLike, path: str, params: Struct, user: str, answer: Mapping[str, Any]) -> None:
-    """List an action after one of its steps, or stop listing it after the last. Never raises the store's errors.
+def note_page(app: AppLike, path: str, params: Struct, user: str, answer: Mapping[str, Any]) -> None:
+    """List an action after one of its pages, or stop listing it after the last. Never raises the store's errors.
 
     Args:
         app: The app whose state store has the list.
         path: The path of the request.
-        params: Its parameters. Only the field ``step`` differs between the requests of one action.
+        params: Its parameters. Only the field ``page`` differs between the requests of one action.
         user: Who has made the request.
-        answer: The answer, with the ``count`` of changed tasks and a ``cursor``, which is None after the last step.
+        answer: The answer, with the ``count`` of changed tasks and a ``cursor``, which is None after the last page.
     """
     body = msgspec.to_builtins(params)
-    del body["step"]
+    del body["page"]
     action_id = digest_of(path + msgspec.json.encode(body).decode())
 
     def change(actions: _Actions) -> None:
@@ -72,12 +72,12 @@ def note_step(app: AppLike, path: str, params: Struct, user: str, answer: Mappin
 
     try:
         _update(app, change)
-    except CeleriacError as error:  # the step itself is done, and its answer must say so
+    except CeleriacError as error:  # the tasks have been changed, and its answer must say so
         log.warning("The list of unfinished actions could not be updated: %s", error)
 
 
 def stopped_actions(app: AppLike) -> list[UnfinishedAction]:
-    """Return the unfinished actions that no page is working on, oldest first."""
+    """Return the unfinished actions that no browser is working on, oldest first."""
     store = _store(app)
     if store is None:
         return []
@@ -116,5 +116,5 @@ def _store(app: AppLike) -> AtomicKvStore | None:
 def _decode(data: bytes | None) -> _Actions:
     try:
         return msgspec.json.decode(data or b"{}", type=_Actions)
-    except msgspec.DecodeError:  # a damaged list must not break every page; the next step replaces it
+    except msgspec.DecodeError:  # a damaged list must not break the console; the next page replaces it
         return {}

@@ -160,7 +160,7 @@ def test_everything_is_moved_once(store, source, destination):
 
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("kind", ["redis", pytest.param("postgres", marks=pytest.mark.proof)])
-def test_the_claims_of_a_lost_worker_are_moved_in_their_places(store, kind):
+def test_the_claims_of_a_lost_worker_are_moved_in_their_positions(store, kind):
     old, new = store(kind, worker_lease_s=0.2), store()
     old.send("o1", "o2", lane="a", ordered=True)
     assert old.broker.take(["q"], 1, 0)

@@ -79,7 +79,7 @@ def test_a_new_console_shows_the_charts_of_earlier_runs_and_samples(shop, api):
 
     with serving(console_app(shop)) as client:
         activity = Api(client).get("activity", period="1h")
-    assert (activity["step_s"], len(activity["points"])) == (60, 60)
+    assert (activity["interval_s"], len(activity["points"])) == (60, 60)
     assert next(task["runs"] for task in activity["tasks"] if task["name"] == "total") == {"SUCCESS": 3, "FAILURE": 1}
     assert sum(point["runs"].get("SUCCESS", 0) for point in activity["points"]) >= 3
     assert max(point["waiting"] or 0 for point in activity["points"]) >= 1

@@ -56,16 +56,16 @@ def test_an_action_that_stops_early_is_listed_by_every_console(app, console, mon
 
     with serving(console_app(app)) as other:
         other.auth = ("ann", "")
-        other.post("/api/queues/move", json={**MOVE, "step": {"dry_run": True}})
+        other.post("/api/queues/move", json={**MOVE, "page": {"dry_run": True}})
         assert listed() == []
-        cursor = other.post("/api/queues/move", json={**MOVE, "step": {}}).json()["cursor"]
-        other.post("/api/queues/move", json={**MOVE, "step": {"cursor": cursor}})
+        cursor = other.post("/api/queues/move", json={**MOVE, "page": {}}).json()["cursor"]
+        other.post("/api/queues/move", json={**MOVE, "page": {"cursor": cursor}})
     assert listed(silence_s=3600) == []
     (action,) = listed()
     assert (action["path"], action["user"], action["count"]) == ("queues/move", "ann", 2 * PAGE_SIZE)
 
     if end == "repeated":
-        last = console.post(f"/api/{action['path']}", json={**action["body"], "step": {}}).json()
+        last = console.post(f"/api/{action['path']}", json={**action["body"], "page": {}}).json()
         assert (last["count"], last["cursor"]) == (10, None)
     else:
         console.post("/api/unfinished/dismiss", json={"id": action["id"]})

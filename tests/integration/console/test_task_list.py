@@ -120,10 +120,10 @@ def test_one_search_lists_counts_and_cancels_a_tenant_in_every_state(request, st
         assert post(client, "failures/retry", match=ACME) == {"count": 3}
 
         # A task that is sent after the preview is left alone.
-        preview = post(client, "workflows/cancel", match={}, step={"dry_run": True})
+        preview = post(client, "workflows/cancel", match={}, page={"dry_run": True})
         later = app.tasks["billing.refund"].delay("initech")
         eventually(lambda: later.id in listed_workflows(client), WAIT_S)
-        assert post(client, "workflows/cancel", match={}, step={"cursor": preview["start"]})["count"] == 1
+        assert post(client, "workflows/cancel", match={}, page={"cursor": preview["start"]})["count"] == 1
         assert post(client, "tasks/revoke", ids=[later.id]) == {"count": 1}
         eventually(lambda: later.state == "REVOKED", WAIT_S)
 

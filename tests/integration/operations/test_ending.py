@@ -63,11 +63,11 @@ def end(app, action, wait):
 
 
 @each_ending
-@pytest.mark.parametrize("place", ["first", "last"])
-def test_its_chain_ends(app, action, wait, place):
+@pytest.mark.parametrize("position", ["first", "last"])
+def test_its_chain_ends(app, action, wait, position):
     call = waiting_call(app, wait)
     other = app.tasks["plain"].si("chain", 1)
-    result = (call | other if place == "first" else other | call).delay()
+    result = (call | other if position == "first" else other | call).delay()
     end(app, action, wait)
     eventually(lambda: result.state == "REVOKED")
 

@@ -117,7 +117,7 @@ def test_a_revoked_task_does_not_hold_up_its_lane_until_it_is_due(app, broker):
 
 
 @pytest.mark.parametrize("by_ids", [False, True])
-def test_no_task_of_a_held_lane_starts_while_the_lane_is_deleted(app, broker, by_ids):
+def test_no_task_of_a_locked_lane_starts_while_the_lane_is_deleted(app, broker, by_ids):
     with app.batch():
         ids = send(app, "post", "acme", 3 if by_ids else PAGE_SIZE + 3)
     delay_first(broker)

@@ -69,7 +69,7 @@ def in_steps(client, path: str, body: dict[str, Any], cursor: str | None, dry_ru
     """Request all steps as the page does. Return the count and the first cursor."""
     answers = []
     while cursor is not None or not answers:
-        answers.append(client.post(path, json={**body, "step": {"cursor": cursor, "dry_run": dry_run}}).json())
+        answers.append(client.post(path, json={**body, "page": {"cursor": cursor, "dry_run": dry_run}}).json())
         cursor = answers[-1]["cursor"]
     return sum(each["count"] for each in answers), answers[0]["start"]
 
@@ -382,7 +382,7 @@ def test_bad_input_is_refused_in_python_and_in_the_console(app):
     bodies = [
         ({}, "ids"),
         ({"match": {"tenant": "acme"}}, "tenant"),
-        ({"match": {}, "step": {"cursor": "x"}}, "cursor"),
+        ({"match": {}, "page": {"cursor": "x"}}, "cursor"),
     ]
     with serving(console_app(app)) as client:
         for body, field in bodies:

@@ -160,7 +160,7 @@ def test_crashes_and_retries_are_marks_on_their_steps_and_a_wait_asks_for_its_ev
 @pytest.mark.one_store
 @STORES
 @HISTORIES
-def test_a_job_shows_its_running_step_and_the_state_of_each_member(request, tmp_path, store, has_history):
+def test_a_workflow_shows_its_running_step_and_the_state_of_each_member(request, tmp_path, store, has_history):
     with site_on(request, store, tmp_path, worker_task_history=has_history) as site:
         job_id = site.start("export")
         timeline = site.timeline(job_id, lambda it: row_named(it, "Current step"))
@@ -282,7 +282,7 @@ def test_members_show_no_hidden_key_of_a_value_and_no_hidden_item_of_a_chunk(tmp
         ("nested", ["file", "chunks"], ["undo"]),
     ],
 )
-def test_no_retry_is_proposed_for_a_job_that_has_undone_its_work(site, how, steps, later_steps):
+def test_no_retry_is_proposed_for_a_workflow_that_has_undone_its_work(site, how, steps, later_steps):
     timeline = site.timeline(site.start("give_up", how), lambda it: has_failed(it) and last_run_is("FAILURE")(it))
 
     failure = timeline.failure

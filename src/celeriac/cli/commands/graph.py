@@ -25,7 +25,7 @@ from celeriac.worker.bootsteps.blueprint import built_in_name, label_of, require
 _EPILOG = """
 \b
 Examples:
-  celeriac -A proj graph bootsteps | dot -Tpng -o steps.png
+  celeriac -A proj graph bootsteps | dot -Tpng -o bootsteps.png
   celeriac -A proj graph workers
   celeriac -A proj graph workers nodes:w1,w2 threads:4,8
 """
@@ -71,11 +71,11 @@ def bootsteps(invocation: Invocation, /, blueprints: Sequence[str]) -> None:
         app._celeriac.load_tasks()
         shown = [name for name in _BLUEPRINTS if name in (blueprints or _BLUEPRINTS)]
         for name in shown:
-            steps = resolve_steps(app.steps[name], f'app.steps["{name}"]')
-            drawn.add(name, name.capitalize(), *steps)
-            for step, needed in steps.items():
-                parts = [part for entry in requirements_of(step) if (part := built_in_name(entry))]
-                drawn.add(step, label_of(step), *needed, *parts)
+            resolved = resolve_steps(app.steps[name], f'app.steps["{name}"]')
+            drawn.add(name, name.capitalize(), *resolved)
+            for bootstep, needed in resolved.items():
+                parts = [part for entry in requirements_of(bootstep) if (part := built_in_name(entry))]
+                drawn.add(bootstep, label_of(bootstep), *needed, *parts)
                 for part in parts:
                     drawn.add(part, f"{part} (built in)")
 

@@ -142,7 +142,7 @@ def set_limit(
 @_key_option
 @click.pass_obj
 def reset(invocation: Invocation, /, name: str, values: Sequence[str]) -> None:
-    """Undo a change of one key, or the change of all keys, and end a hold."""
+    """Undo a change of one key, or the change of all keys, and end a cooldown."""
     with _limits(invocation) as operations:
         key = _key(operations.get(name), values)
         if not operations.reset(name, key=key):

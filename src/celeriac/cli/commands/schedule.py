@@ -51,10 +51,10 @@ _TIME_FORMAT = "%a %Y-%m-%d %H:%M:%S %Z"
 
 
 def _solar(text: str) -> solar:
-    event, *place = text.split(",")
-    if len(place) != 2:
+    event, *coordinates = text.split(",")
+    if len(coordinates) != 2:
         raise ValueError(f"{text!r} is not EVENT,LATITUDE,LONGITUDE")
-    latitude, longitude = place
+    latitude, longitude = coordinates
     return solar(event, float(latitude), float(longitude))
 
 

@@ -203,14 +203,14 @@ def show_failure_groups(display: Display, groups: Iterable[FailureGroup]) -> Non
         text = Text.assemble((f"{group.count:>7,}  {'various errors, such as ' * group.is_mixed}{group.task}", "bold"))
         text.append(f"  group {group.id}{'' if group.failed else ', dead letters'}", style="dim")
 
-        place = error.worker and f" on {one_line(error.worker)}"
+        on_worker = error.worker and f" on {one_line(error.worker)}"
         raised = ": ".join(filter(None, (error.exception, error.text)))
         raised = in_clauses(one_line(raised, _ERROR_CHARS_MAX), indent=" " * 11)
         for line, style in (
             (raised, "red"),
             (error.line and f"at {error.line}", ""),
             ("" if error.origin is None else f"in a called task, e.g. {one_line(error.origin.text)}", ""),
-            (f"first {first} ago, last {last} ago{place}, e.g. {group.example_id}", "dim"),
+            (f"first {first} ago, last {last} ago{on_worker}, e.g. {group.example_id}", "dim"),
         ):
             text.append(line and f"\n{'':9}{line}", style=style)
         display.console.print(text, soft_wrap=True, end="\n\n")

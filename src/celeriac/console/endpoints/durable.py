@@ -10,6 +10,6 @@ from celeriac.console.endpoint import Name, action
 
 
 @action("durable/retry")
-def retry(cluster: Cluster, id: Name, from_step: Name, step: BulkPage | None = None) -> dict[str, Any]:  # noqa: A002 - a key of the request
+def retry(cluster: Cluster, id: Name, from_step: Name, page: BulkPage | None = None) -> dict[str, Any]:  # noqa: A002 - a key of the request
     """Make a failed durable task forget a step and the later ones, and retry it."""
-    return answer_bulk(cluster.operations.durable.retrying(id, from_step=from_step), step)
+    return answer_bulk(cluster.operations.durable.retrying(id, from_step=from_step), page)

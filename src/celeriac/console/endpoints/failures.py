@@ -55,18 +55,18 @@ def _error_to_dict(error: ErrorSummary) -> dict[str, Any]:
 
 @action("failures/retry")
 def retry(
-    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkPage | None = None
+    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, page: BulkPage | None = None
 ) -> dict[str, Any]:
     """Retry the tasks with these ids, or all that `match`."""
-    return answer_bulk(cluster.operations.failures.retrying(_selection(ids, match)), step)
+    return answer_bulk(cluster.operations.failures.retrying(_selection(ids, match)), page)
 
 
 @action("failures/delete")
 def delete(
-    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkPage | None = None
+    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, page: BulkPage | None = None
 ) -> dict[str, Any]:
     """Delete the failures with these ids, or all that `match`."""
-    return answer_bulk(cluster.operations.failures.deleting(_selection(ids, match)), step)
+    return answer_bulk(cluster.operations.failures.deleting(_selection(ids, match)), page)
 
 
 def _selection(ids: tuple[str, ...], match: _Match | None) -> tuple[str, ...] | FailureFilter:

@@ -1,8 +1,8 @@
 """Queues and the tasks that wait in them.
 
 `query` and `action` make a function the GET or POST endpoint at ``/api/PATH``. Its arguments after `cluster` are the
-parameters of the request. An action on many tasks may take several requests, each of which changes one batch. Its
-parameter `step` then says where to continue, and whether only to count the tasks.
+parameters of the request. An action on many tasks may take several requests, each of which changes one page of them. Its
+parameter `page` then says where to continue, and whether only to count the tasks.
 """
 
 from __future__ import annotations
@@ -88,11 +88,11 @@ def move(
     queue: Name | None = None,
     ids: _Ids = (),
     match: _Match | None = None,
-    step: BulkPage | None = None,
+    page: BulkPage | None = None,
 ) -> dict[str, Any]:
     """Move the waiting tasks with these ids, or all that `match`, to another queue."""
     moving = partial(cluster.operations.queues.moving, to=to)
-    return answer_bulk(_selected(cluster, moving, queue, ids, match, except_in=to), step)
+    return answer_bulk(_selected(cluster, moving, queue, ids, match, except_in=to), page)
 
 
 @action("queues/delete")
@@ -101,10 +101,10 @@ def delete(
     queue: Name | None = None,
     ids: _Ids = (),
     match: _Match | None = None,
-    step: BulkPage | None = None,
+    page: BulkPage | None = None,
 ) -> dict[str, Any]:
     """Delete the waiting tasks with these ids, or all that `match`."""
-    return answer_bulk(_selected(cluster, cluster.operations.queues.deleting, queue, ids, match), step)
+    return answer_bulk(_selected(cluster, cluster.operations.queues.deleting, queue, ids, match), page)
 
 
 @action("queues/run-now")
@@ -113,10 +113,10 @@ def run_now(
     queue: Name | None = None,
     ids: _Ids = (),
     match: _Match | None = None,
-    step: BulkPage | None = None,
+    page: BulkPage | None = None,
 ) -> dict[str, Any]:
     """Make the delayed tasks with these ids, or all that `match`, ready."""
-    return answer_bulk(_selected(cluster, cluster.operations.queues.running_now, queue, ids, match), step)
+    return answer_bulk(_selected(cluster, cluster.operations.queues.running_now, queue, ids, match), page)
 
 
 def _selected(

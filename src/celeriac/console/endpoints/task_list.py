@@ -141,13 +141,13 @@ def revoke(
     ids: tuple[Name, ...] = (),
     match: _Match | None = None,
     terminate: bool = False,
-    step: BulkPage | None = None,
+    page: BulkPage | None = None,
 ) -> dict[str, Any]:
     """Revoke the tasks with these ids, or all that `match`. With `terminate`, also stop those that are running."""
     if bool(ids) == (match is not None):
         raise InvalidArgument("ids", "give either a list of task ids, or `match`")
     operations = cluster.operations
     if match is None:
-        return answer_bulk(RevokeIds(operations.tasks, ids, terminate=terminate), step)
+        return answer_bulk(RevokeIds(operations.tasks, ids, terminate=terminate), page)
     selection = TaskFilter(task=match.task, queue=match.queue, search=match.search)
-    return answer_bulk(RevokeMatching(operations.tasks, operations.task_list, selection, terminate=terminate), step)
+    return answer_bulk(RevokeMatching(operations.tasks, operations.task_list, selection, terminate=terminate), page)

@@ -63,18 +63,18 @@ def workflow(cluster: Cluster, id: Name) -> WorkflowGraph:  # noqa: A002 - a key
 
 @action("workflows/retry")
 def retry(
-    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkPage | None = None
+    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, page: BulkPage | None = None
 ) -> dict[str, Any]:
     """Retry the workflows with these ids, or the failed ones that `match`."""
-    return answer_bulk(cluster.operations.workflows.retrying(_selection(ids, match)), step)
+    return answer_bulk(cluster.operations.workflows.retrying(_selection(ids, match)), page)
 
 
 @action("workflows/cancel")
 def cancel(
-    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, step: BulkPage | None = None
+    cluster: Cluster, ids: tuple[Name, ...] = (), match: _Match | None = None, page: BulkPage | None = None
 ) -> dict[str, Any]:
     """Cancel the workflows with these ids, or all that `match`."""
-    return answer_bulk(cluster.operations.workflows.cancelling(_selection(ids, match)), step)
+    return answer_bulk(cluster.operations.workflows.cancelling(_selection(ids, match)), page)
 
 
 @action("workflows/dismiss")

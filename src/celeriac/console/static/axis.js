@@ -49,7 +49,7 @@ function joined(stretches) {
 }
 
 /**
- * Return the axis for some rows: its `segments`, and `place`, which gives the position of a time from 0 to 1.
+ * Return the axis for some rows: its `segments`, and `positionOf`, which gives the position of a time from 0 to 1.
  * A segment has the times `from` and `to`, the position `left`, a `width`, and `isShortened`.
  */
 export function timeAxis(rows, endOf) {
@@ -68,10 +68,10 @@ export function timeAxis(rows, endOf) {
     left += segment.width;
   }
 
-  const place = (at) => {
+  const positionOf = (at) => {
     const segment = segments.findLast((each) => each.from <= at);
     if (!segment) return 0;
     return segment.left + segment.width * Math.min(1, (at - segment.from) / (segment.to - segment.from));
   };
-  return { segments, place };
+  return { segments, positionOf };
 }

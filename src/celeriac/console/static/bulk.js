@@ -1,5 +1,5 @@
-// Actions on many tasks: count, confirm, and run with progress. The page asks for each step, so closing it stops the action.
-// The server remembers that, and every page then offers the rest.
+// Actions on many tasks: count, confirm, and run with progress. The browser asks for each page of tasks, so closing
+// its window stops the action. The server remembers that, and the console then offers the rest.
 
 import { post } from "./api.js";
 import { h, update } from "./dom.js";
@@ -8,22 +8,22 @@ import { action, progressBar, toast } from "./widgets.js";
 
 const SKIPPED_SHOWN_MAX = 5;
 
-/** Request steps from `cursor` until the last one, or until `onStep` returns false. Return their sum. */
-async function steps({ path, body }, cursor, isDryRun, onStep) {
+/** Request pages from `cursor` until the last one, or until `onPage` returns false. Return their sum. */
+async function requestPages({ path, body }, cursor, isDryRun, onPage) {
   const total = { count: 0, workflowCount: 0, warnings: {}, skipped: {} };
   do {
-    const step = await post(path, { ...body, step: { cursor, dry_run: isDryRun } });
-    total.start ??= step.start;
-    total.count += step.count;
-    total.workflowCount += step.workflow_count;
-    for (const [text, tasks] of Object.entries(step.warnings)) total.warnings[text] = (total.warnings[text] ?? 0) + tasks;
-    Object.assign(total.skipped, step.skipped);
-    total.cursor = cursor = step.cursor;
-  } while (onStep(total) && cursor);
+    const answer = await post(path, { ...body, page: { cursor, dry_run: isDryRun } });
+    total.start ??= answer.start;
+    total.count += answer.count;
+    total.workflowCount += answer.workflow_count;
+    for (const [text, tasks] of Object.entries(answer.warnings)) total.warnings[text] = (total.warnings[text] ?? 0) + tasks;
+    Object.assign(total.skipped, answer.skipped);
+    total.cursor = cursor = answer.cursor;
+  } while (onPage(total) && cursor);
   return total;
 }
 
-/** What a sum of steps has counted, such as "2 workflows and 3 tasks". `noun` names whatever is not known to be a workflow. */
+/** What a sum of pages has counted, such as "2 workflows and 3 tasks". `noun` names whatever is not known to be a workflow. */
 function counted({ count: all, workflowCount }, noun) {
   if (!workflowCount || noun === "workflow") return count(all, noun);
   const workflows = count(workflowCount, "workflow");
@@ -72,7 +72,7 @@ async function run(options) {
   dialog.showModal();
   let changed = { count: 0 };
   try {
-    const preview = await steps(options, null, true, (total) => show("Counting…", h("p", `${counted(total, noun)} so far`), "Back"));
+    const preview = await requestPages(options, null, true, (total) => show("Counting…", h("p", `${counted(total, noun)} so far`), "Back"));
     if (!dialog.open) return;
     const warnings = Object.entries(preview.warnings).map(warningLine);
     if (!preview.count) {
@@ -87,13 +87,13 @@ async function run(options) {
       });
       if (!(await Promise.race([accepted, closed]))) return;
     }
-    const onStep = (total) => {
+    const onPage = (total) => {
       changed = total;
       const progress = { done: total.count, total: preview.count, percent: (100 * total.count) / preview.count, message: done };
       return show(`${verb} ${what}`, [progressBar(progress), h("p", "Keep this page open. If you stop, the action is listed as unfinished.")], "Stop");
     };
-    onStep({ count: 0 });
-    const total = await steps(options, preview.start, false, onStep);
+    onPage({ count: 0 });
+    const total = await requestPages(options, preview.start, false, onPage);
     const lateWarnings = Object.entries(total.warnings).filter(([text, tasks]) => tasks > (preview.warnings[text] ?? 0));
     toast(total.cursor ? `Stopped after ${number(total.count)} of ${what}.` : [`${done} ${counted(total, noun)}.`, lateWarnings.map(warningLine), skippedLines(total)]);
     options.onDone?.();
@@ -123,7 +123,7 @@ export function bulkAction(page, label, options) {
 const WORDS = { move: ["Move", "Moved"], "run-now": ["Run", "Ran"], retry: ["Retry", "Retried"], delete: ["Delete", "Deleted"], revoke: ["Cancel", "Cancelled"], cancel: ["Cancel", "Cancelled"] };
 const SUBJECTS = { queues: "waiting tasks", failures: "failures" };
 
-/** The actions that were stopped before their last step, each with a button that repeats it. */
+/** The actions that were stopped before their last page, each with a button that repeats it. */
 export const unfinishedNotices = (page) =>
   (page.data.unfinished?.actions ?? []).map(({ id, path, body, user, count: changed, at }) => {
     const [subject, name] = path.split("/");

@@ -45,12 +45,12 @@ function pointAt(event, points) {
   return points[Math.floor(((event.clientX - box.left) / box.width) * points.length)];
 }
 
-function showTooltip(event, points, series, step, format = number) {
+function showTooltip(event, points, series, interval, format = number) {
   const point = pointAt(event, points);
   tooltip.hidden = !point;
   if (!point) return;
   update(tooltip, [
-    h("div.faint", clock(point.at, step)),
+    h("div.faint", clock(point.at, interval)),
     series.map(({ label, tone, value }) =>
       h("div.row", h("span.key", { class: tone }, label), h("b", value(point) === null ? "–" : format(value(point)))),
     ),
@@ -59,9 +59,9 @@ function showTooltip(event, points, series, step, format = number) {
   tooltip.style.top = `${event.clientY + 14}px`;
 }
 
-/** Draw `points`, which are `step` seconds apart. A series has a `label`, a `tone` and a function `value` of a point. `onPick` gets a clicked point.
+/** Draw `points`, which are `interval` seconds apart. A series has a `label`, a `tone` and a function `value` of a point. `onPick` gets a clicked point.
  * Bars are stacked, and areas overlap. `format` shows values that are not counts. */
-export function chart({ title, points, step, series, kind = "bars", labels = 4, onPick, format }) {
+export function chart({ title, points, interval, series, kind = "bars", labels = 4, onPick, format }) {
   const heights = (point) => series.map(({ value }) => value(point));
   const top = axisTop(Math.max(...points.flatMap((point) => (kind === "area" ? heights(point) : sum(heights(point))))), !format);
   const marks = Array.from({ length: labels }, (_, index) => Math.round((index * (points.length - 1)) / (labels - 1)));
@@ -76,7 +76,7 @@ export function chart({ title, points, step, series, kind = "bars", labels = 4, 
         preserveAspectRatio: "none",
         role: "img",
         "aria-label": title,
-        onpointermove: (event) => showTooltip(event, points, series, step, format),
+        onpointermove: (event) => showTooltip(event, points, series, interval, format),
         class: onPick && "pickable",
         onclick: onPick && ((event) => pointAt(event, points) && onPick(pointAt(event, points))),
         onpointerleave: () => (tooltip.hidden = true),
@@ -84,7 +84,7 @@ export function chart({ title, points, step, series, kind = "bars", labels = 4, 
       [0, 50, 100].map((y) => h("line.grid", { x1: 0, x2: points.length, y1: y, y2: y })),
       kind === "area" ? series.map((each) => area(points, each, top)) : bars(points, series, top),
     ),
-    h("div.x-axis", marks.map((index) => h("span", clock(points[index].at, step)))),
+    h("div.x-axis", marks.map((index) => h("span", clock(points[index].at, interval)))),
   );
 }
 

@@ -45,8 +45,8 @@ export function relative(at) {
 
 const inZone = (at, options) => new Date(at * 1000).toLocaleString(undefined, { hourCycle: "h23", ...options });
 export const dateTime = (at) => inZone(at, { dateStyle: "medium", timeStyle: "medium" });
-export const clock = (at, step) =>
-  inZone(at, { hour: "2-digit", minute: "2-digit", second: step < 60 ? "2-digit" : undefined, weekday: step < 3600 ? undefined : "short" });
+export const clock = (at, interval) =>
+  inZone(at, { hour: "2-digit", minute: "2-digit", second: interval < 60 ? "2-digit" : undefined, weekday: interval < 3600 ? undefined : "short" });
 
 /** The search word for the calls in which an argument has this value. */
 export const searchWord = (name, value) => (/^[^\s"']+$/.test(value) ? `${name}=${value}` : `${name}="${value}"`);

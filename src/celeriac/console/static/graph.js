@@ -22,7 +22,7 @@ function widthOf(column) {
 }
 
 /** Return the frame of each node by id. A column is sorted by the rows of the nodes that lead to it, and centred. */
-function place(nodes) {
+function layOut(nodes) {
   const columns = [];
   for (const node of nodes) (columns[node.column] ??= []).push(node);
   const rows = Math.max(...columns.flatMap((column) => column.length));
@@ -65,7 +65,7 @@ function box(node, frame, currentId, failedIds) {
 }
 
 export function graph(nodes, currentId, failedIds) {
-  const { frames, width, height } = place(nodes);
+  const { frames, width, height } = layOut(nodes);
   const edges = nodes.flatMap((node) => node.after.map((id) => edge(frames.get(id), frames.get(node.id))));
   return h(
     "div.graph",

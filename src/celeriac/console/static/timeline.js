@@ -63,18 +63,18 @@ function shortenedBands({ segments }) {
   return bands.length ? `linear-gradient(90deg, ${bands.join(", ")})` : "none";
 }
 
-function bar(row, { place }) {
+function bar(row, { positionOf }) {
   const from = hasSpan(row) ? row.started_at : row.ended_at;
   if (from === null) return null;
   const to = hasSpan(row) ? endOf(row) : from;
   const isIdle = WAIT_KINDS.includes(row.kind) || row.state === "SUSPENDED";
   const classes = [row.state ? stateStyle(row.state)[1] : "muted", isIdle && "idle", row.kind === "workflow" && "thin"];
-  const style = { left: `min(${percent(place(from))}, 100% - 4px)`, width: percent(place(to) - place(from)) };
+  const style = { left: `min(${percent(positionOf(from))}, 100% - 4px)`, width: percent(positionOf(to) - positionOf(from)) };
   return h("span.span", { class: classes.filter(Boolean).join(" "), style });
 }
 
-const mark = ({ place }) => ({ at, kind, text }) =>
-  h("span.mark", { class: kind, style: { left: percent(place(at)) }, title: `${MARKS[kind]} at ${dateTime(at)}: ${text}` });
+const mark = ({ positionOf }) => ({ at, kind, text }) =>
+  h("span.mark", { class: kind, style: { left: percent(positionOf(at)) }, title: `${MARKS[kind]} at ${dateTime(at)}: ${text}` });
 
 // An open row
 

@@ -141,14 +141,14 @@ class HandBack:
         """Delete the obsolete calls, hand the tasks back, and return the number of those.
 
         Args:
-            on_progress: Called after each step with the number of tasks so far.
+            on_progress: Called after each page with the number of tasks so far.
 
         Raises:
             WorkersRunning: As `require_no_workers`.
         """
         self.require_no_workers()
         self._announce_revocations()
-        # This turns the claims of stopped workers into due messages, which the steps below can see.
+        # This turns the claims of stopped workers into due messages, which the scans below can see.
         self._transfer.withdraw_claims()
         rules = self._read_rules()
         for queue in self._queues:
@@ -177,9 +177,9 @@ class HandBack:
     def _waiting(self, queue: str) -> Iterator[ScannedMessage]:
         cursor = None
         while True:
-            step = self._connections.backlog().scan(queue, None, cursor, PAGE_SIZE)
-            yield from step.messages
-            if (cursor := step.cursor) is None:
+            page = self._connections.backlog().scan(queue, None, cursor, PAGE_SIZE)
+            yield from page.messages
+            if (cursor := page.cursor) is None:
                 return
 
     def _parked(self, queue: str) -> list[ScannedMessage]:
@@ -187,7 +187,7 @@ class HandBack:
         return [ScannedMessage(letter.message, "ready", attempt=1) for letter in letters if letter.parked]
 
     def _move(self, rules: _Rules) -> Iterator[int]:
-        """Yield the number of tasks that each step has moved."""
+        """Yield the number of tasks that each page has moved."""
         change = Change(rules.rewrite, moves_to_list=True)
         for queue in self._queues:
             parked = [view.message for view in self._parked(queue) if rules.fate_of_parked(view) is _Fate.HAND_BACK]
@@ -199,9 +199,9 @@ class HandBack:
                 yield sum(without_lane(message) is message for message in parked)
             cursor = None
             while True:
-                step = self._connections.backlog().change(queue, None, cursor, PAGE_SIZE, change)
-                yield len(step.messages)
-                if (cursor := step.cursor) is None:
+                page = self._connections.backlog().change(queue, None, cursor, PAGE_SIZE, change)
+                yield len(page.messages)
+                if (cursor := page.cursor) is None:
                     break
 
     def _announce_revocations(self) -> None:

@@ -346,7 +346,7 @@ def _problem_of_arguments(task: TaskLike, call: Leaf, *, builds_models: bool) ->
 
 
 def _chord_positions(request: RequestFields) -> Iterator[ChordPosition]:
-    """Yield the places that a call and its later steps have in chords. Raises DecodeError."""
+    """Yield the positions that a call and its later steps have in chords. Raises DecodeError."""
     if request.chord and request.group:
         yield chord_position(request.id, request.group, request.group_index, request.chord)
     yield from skipped_positions(request.chain or (), request.reply_to)

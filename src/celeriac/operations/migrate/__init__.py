@@ -5,7 +5,7 @@ the keys of the state store. The move may also be interrupted, and must then be 
 The destination therefore keeps a *receipt* for each item, and the preview, the copy and the final check all compare the
 source with those receipts (ADR 75).
 
-Read `run.py` first, which has the steps of a move. `contents.py` lists the kinds of things that a store holds, and
+Read `run.py` first, which has the phases of a move. `contents.py` lists the kinds of things that a store holds, and
 `copying.py` copies one kind. A store is listed and filled through the port in `_core/model/ports/transfer.py`, which
 modules such as `adapters/redis/transfer.py` implement. `operations/deployment/clearing.py` empties a store through the same
 modules.

@@ -313,7 +313,7 @@ def _message_kind(
 
 
 def _converted(stored: StoredMessage, source: BrokerTransfer, destination: BrokerTransfer) -> StoredMessage:
-    """Return a message as the destination has to store it, so that it keeps its place in the order of delivery.
+    """Return a message as the destination has to store it, so that it keeps its position in the order of delivery.
 
     Brokers order priority numbers differently, so a priority is converted through its *level* of urgency.
     """

@@ -1,4 +1,4 @@
-"""The steps of a move: its checks, its marks, and the order in which it copies.
+"""The phases of a move: its checks, its marks, and the order in which it copies.
 
 A *move* copies all contents of a source store to a destination. It may be interrupted, and can be repeated. It leaves
 three kinds of note in the stores:

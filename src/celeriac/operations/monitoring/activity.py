@@ -50,7 +50,7 @@ class ActivityReport(Struct, frozen=True):
 
     now: float
     """POSIX seconds."""
-    step_s: int
+    interval_s: int
     """The length of the interval of a point."""
     points: Sequence[ActivityPoint]
     """Oldest first."""
@@ -82,7 +82,7 @@ class ActivityOperations:
         """
         if period not in _PERIODS:
             raise InvalidArgument("period", f"expected one of {', '.join(_PERIODS)}, not {period!r}")
-        step_s, count = _PERIODS[period]
+        interval_s, count = _PERIODS[period]
 
         with self._lock, suppress(CeleriacError):  # a store that takes no writes can still be read
             if self._writer is not None and self._has_unwritten:
@@ -91,12 +91,12 @@ class ActivityOperations:
 
         history = self._connections.history()
         now = time.time()
-        first_at = int(now // step_s - count + 1) * step_s
-        found = history.activity(step_s, first_at)
+        first_at = int(now // interval_s - count + 1) * interval_s
+        found = history.activity(interval_s, first_at)
 
         total = Activity()
         points = []
-        for at in range(first_at, first_at + count * step_s, step_s):
+        for at in range(first_at, first_at + count * interval_s, interval_s):
             part = found.get(at) or Activity()
             total.add(part)
             runs: Counter[str] = sum(map(Counter, part.runs.values()), Counter())
@@ -106,7 +106,7 @@ class ActivityOperations:
 
         names = sorted(total.runs, key=lambda name: (-sum(total.runs[name].values()), name))
         tasks = [TaskTotals(name, total.runs[name], total.runtime_s.get(name, 0)) for name in names]
-        return ActivityReport(now, step_s, points, tasks, bool(names) or history.has_runs())
+        return ActivityReport(now, interval_s, points, tasks, bool(names) or history.has_runs())
 
     def record(self, depths: Iterable[QueueCounts]) -> None:
         """Record the number of ready and blocked tasks in these queues for `report`. The console does so every few seconds.

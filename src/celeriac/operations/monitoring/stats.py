@@ -94,7 +94,7 @@ class TaskStats(Struct, frozen=True, kw_only=True):
     """The runs of one task in a period that ends now."""
 
     total: RunStats
-    step_s: int
+    interval_s: int
     """The length of the interval of a point."""
     points: Sequence[StatsPoint]
     """Oldest first."""
@@ -135,7 +135,7 @@ class StatsOperations:
 
         With `value`, `total` and `points` count only the runs with that value.
         """
-        step_s, starts = _intervals(period)
+        interval_s, starts = _intervals(period)
         summaries = [table.rows.get(task) or Summary() for table in self._read(period, starts)]
         total = total_of(summaries)
 
@@ -149,7 +149,7 @@ class StatsOperations:
 
         return TaskStats(
             total=_stats_of(task, total),
-            step_s=step_s,
+            interval_s=interval_s,
             points=[StatsPoint(at, _stats_of(task, each)) for at, each in zip(starts, summaries, strict=True)],
             values=_sorted(values.rows, sort),
             other_values=_stats_of("", values.rest) if values.rest.runs else None,
@@ -189,9 +189,9 @@ def _intervals(period: Period) -> tuple[int, range]:
     """Return the length of a period's intervals in seconds, and their starts."""
     if period not in _PERIODS:
         raise InvalidArgument("period", f"expected one of {', '.join(_PERIODS)}, not {period!r}")
-    step_s, count = _PERIODS[period]
-    end_at = int(time.time() // step_s + 1) * step_s
-    return step_s, range(end_at - count * step_s, end_at, step_s)
+    interval_s, count = _PERIODS[period]
+    end_at = int(time.time() // interval_s + 1) * interval_s
+    return interval_s, range(end_at - count * interval_s, end_at, interval_s)
 
 
 def _sorted(rows: Mapping[str, Summary], sort: SortOrder) -> list[RunStats]:

@@ -1,8 +1,8 @@
 """The announcement of warnings and their ends: `app.monitor_warnings`.
 
 Each destination has a lease in the state store, and a record of what it has been told. Of all processes that monitor,
-only the holder of the lease checks and announces, and its successor continues from the record. While the store
-fails, the last holder goes on from memory, and records afterwards what it has announced.
+only the owner of the lease checks and announces, and its successor continues from the record. While the store
+fails, the last owner goes on from memory, and records afterwards what it has announced.
 
 A *destination* is the mail addresses or the webhook. A warning has a *kind*, such as ``late_queue``, and *names*, such
 as those of the late queues. For most kinds, the beginning (``firing``) and the end (``resolved``) are tracked for each
@@ -148,7 +148,7 @@ def _digest(*parts: str) -> str:
     return hashlib.sha256(msgspec.json.encode(parts)).hexdigest()[:32]
 
 
-class _Holder(Enum):
+class _Owner(Enum):
     """Who has a lease, by what the store has last said."""
 
     UNKNOWN = auto()
@@ -163,7 +163,7 @@ class _Announcer:
     def __init__(self, channel: WarningChannel, state: StateConnection, app_name: str, lease_s: float) -> None:
         self._channel = channel
         self._state = state
-        self._holder = _Holder.UNKNOWN
+        self._owner = _Owner.UNKNOWN
         self._record = _Record(new_seed())
         self._unrecorded: list[Announcement] = []
         """The announcements that were sent, and that the stored record may not have yet."""
@@ -174,27 +174,27 @@ class _Announcer:
         self._record_key = f"warnings:record:{_digest(channel.address)}"
         self._log_error = LogOnce(_log_error)
 
-    def hold(self, extra_s: float = 0.0) -> bool:
+    def take_lease(self, extra_s: float = 0.0) -> bool:
         """Take or renew the lease. Return False if another process has it, or had it when the store last worked."""
         ttl_s = self._lease_s + extra_s
-        was_held = self._holder is _Holder.THIS_PROCESS
+        was_owner = self._owner is _Owner.THIS_PROCESS
         try:
             store = self._state.open(_NEEDED_BY)
-            is_renewed = was_held and store.compare_and_set(self._lease_key, self._token, self._token, ttl_s)
-            is_held = is_renewed or store.add_if_absent(self._lease_key, self._token, ttl_s)
+            is_renewed = was_owner and store.compare_and_set(self._lease_key, self._token, self._token, ttl_s)
+            is_owner = is_renewed or store.add_if_absent(self._lease_key, self._token, ttl_s)
         except CeleriacError as exc:
             self._log_error("warnings_not_shared", f"The state store cannot record who announces warnings: {exc}")
-            if self._holder is _Holder.UNKNOWN:
+            if self._owner is _Owner.UNKNOWN:
                 # The store has never answered. In an outage, no other process may be announcing, so this one does. If
                 # this one only lacks the right to write, it leaves that to the others.
                 return isinstance(exc, BackendUnavailable)
-            return was_held
+            return was_owner
 
-        self._holder = _Holder.THIS_PROCESS if is_held else _Holder.OTHER_PROCESS
+        self._owner = _Owner.THIS_PROCESS if is_owner else _Owner.OTHER_PROCESS
         self._log_error.clear("warnings_not_shared")
         if self._unrecorded:
             self._update_record()
-        return is_held
+        return is_owner
 
     def release(self) -> None:
         """Give the lease up, if this process has it. Raises the errors of the state store."""
@@ -205,7 +205,7 @@ class _Announcer:
         self._update_record()
         while change := next(_changes(checks, self._record), None):
             # The lease is extended to cover the send, and gets its usual length again afterwards.
-            if not self.hold(extra_s=_SEND_S):
+            if not self.take_lease(extra_s=_SEND_S):
                 return
 
             announcement = self._announcement(change, self._record)
@@ -213,7 +213,7 @@ class _Announcer:
             if is_sent:
                 self._record.add(announcement)
                 self._unrecorded.append(announcement)
-            if not (self.hold() and is_sent):
+            if not (self.take_lease() and is_sent):
                 return
 
     def _update_record(self) -> None:
@@ -295,13 +295,13 @@ class WarningMonitor:
 
     def check(self) -> None:
         """Check once and announce what has changed, unless other processes do that."""
-        held = [announcer for announcer in self._announcers if announcer.hold()]
-        if not held:
+        leased = [announcer for announcer in self._announcers if announcer.take_lease()]
+        if not leased:
             # Only consecutive checks may be compared, and this process now misses one.
             self._checks.clear()
             return
         self._checks.append(_Check(self._operations.health.warnings()))
-        for announcer in held:
+        for announcer in leased:
             announcer.announce(list(self._checks))
 
     def close(self) -> None:

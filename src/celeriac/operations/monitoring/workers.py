@@ -74,13 +74,13 @@ class WorkerStatus(Struct, frozen=True, kw_only=True):
 
         pool = stats.get("pool") or {}
         # Ours is like ``celeriac:prefork``, and Celery's like ``celery.concurrency.prefork:TaskPool``.
-        place, _, pool_name = str(pool.get("implementation", "")).rpartition(":")
+        module, _, pool_name = str(pool.get("implementation", "")).rpartition(":")
 
         return cls(
             name=name,
             pid=stats["pid"],
             uptime_s=stats.get("uptime"),
-            pool=place.rpartition(".")[2] if pool_name == "TaskPool" else pool_name,
+            pool=module.rpartition(".")[2] if pool_name == "TaskPool" else pool_name,
             concurrency=pool.get("max-concurrency"),
             pools=pool.get("pools"),
             pool_use=[PoolSlots(each["name"], each["slots"], each["busy"]) for each in _dicts(pool.get("use"))],

@@ -145,7 +145,7 @@ class ValueCounts(Struct, frozen=True, kw_only=True):
 
 
 class _QueuePosition(Struct, frozen=True, order=True, array_like=True):
-    """A place among the waiting tasks. Long queues come last, so that they cannot hide the tasks of the others."""
+    """A position among the waiting tasks. Long queues come last, so that they cannot hide the tasks of the others."""
 
     is_long: bool
     queue: str

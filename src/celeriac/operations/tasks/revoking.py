@@ -27,11 +27,11 @@ class RevokeIds(BulkAction):
         self._terminate = terminate
 
     def start(self) -> str:
-        """Return the cursor of the first step."""
+        """Return the cursor of the first page."""
         return encode_cursor(0)
 
     def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
-        """Carry out one step."""
+        """Carry out one page."""
         start = max(0, decode_cursor(cursor, int))
         end = start + PAGE_SIZE
         ids = self._ids[start:end]
@@ -56,11 +56,11 @@ class RevokeMatching(BulkAction):
         self._terminate = terminate
 
     def start(self) -> str:
-        """Return the cursor of the first step."""
+        """Return the cursor of the first page."""
         return encode_cursor((time.time(), None))
 
     def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
-        """Carry out one step."""
+        """Carry out one page."""
         until_at, page_cursor = decode_cursor(cursor, tuple[float, str | None])
         # The pages of running tasks are numbered, and would shift as their tasks end.
         page = self._task_list.page("running", self._selection, limit=LISTED_MAX, cursor=page_cursor)

@@ -62,7 +62,7 @@ class CauseFinder:
         retry_task_id = ""
         retry_step = ""
 
-        # Each turn finds the step that has failed `task`. If that is a call whose error the task has passed on, the
+        # Each iteration finds the step that has failed `task`. If that is a call whose error the task has passed on, the
         # failed member becomes `task`.
         while journal is not None and len(step_names) < _NESTING_MAX:
             step, call = self._failed_step(task, journal, known_calls)

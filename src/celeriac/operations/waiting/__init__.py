@@ -3,8 +3,8 @@
 `queues.py` is the entry point. `counts.py` measures the rates of a queue, and `selection.py` decides whether a message
 matches a search or a key. `limits.py` shows and changes the limits for which tasks wait.
 
-A queue may be too long to read at once. `actions.py` therefore moves or deletes its tasks one step at a time, through
-the broker's `Backlog` (`_core/model/ports/backlog.py`, ADR 45). A *cursor* says where the next step begins;
+A queue may be too long to read at once. `actions.py` therefore moves or deletes its tasks one page at a time, through
+the broker's `Backlog` (`_core/model/ports/backlog.py`, ADR 45). A *cursor* says where the next page begins;
 `adapters/redis/backlog.py` explains the cursors on Redis.
 
 A call whose message is deleted, dropped or purged will never reach a worker, but its caller and its workflow may be

@@ -1,6 +1,6 @@
 """The selection of waiting tasks, and the actions on them. `QueueOperations` is their entry point.
 
-An action goes through a queue in *steps* of bounded size, and its cursor (`_Position`) is all that one step passes to
+An action goes through a queue in *pages* of bounded size, and its cursor (`_Position`) is all that one page passes to
 the next. A *step of a workflow* is unrelated. These terms are used too:
 
 - A *lane* is the part of a queue for one key or limit. An *ordered* lane delivers one message at a time, so a delayed
@@ -105,7 +105,7 @@ class _Position(Struct, frozen=True, array_like=True):
 
     until_at: float
     ids: list[str] | None = None
-    """The named ids that were not found yet, which is empty for a filter. None means that this is the first step."""
+    """The named ids that were not found yet, which is empty for a filter. None means that this is the first page."""
     cursor: str | None = None
     """The broker's own cursor within the queue, or None at the start of a pass."""
     passes: int = 1
@@ -115,7 +115,7 @@ class _Position(Struct, frozen=True, array_like=True):
     Workers may then be delaying other such tasks, and putting them where the pass has already been.
     """
     made_ready: list[str] = []
-    """Digests of the ids of the latest tasks that `RunNow` has made ready, which later steps leave alone.
+    """Digests of the ids of the latest tasks that `RunNow` has made ready, which later pages leave alone.
 
     Such a task may run at once and send a delayed retry with the same id. Most brokers do not record that the retry was
     sent after `until_at`, so it would be made ready too.
@@ -123,14 +123,14 @@ class _Position(Struct, frozen=True, array_like=True):
 
 
 class _Next(Enum):
-    """What follows a step that does not go on from a cursor of the broker."""
+    """What follows a page that does not go on from a cursor of the broker."""
 
     SCAN_FROM_START = auto()
     END_OF_PASS = auto()
 
 
 class _Scan(Struct):
-    """One step of an action, and what it has found so far."""
+    """One page of an action, and what it has found so far."""
 
     at: _Position
     dry_run: bool
@@ -152,7 +152,7 @@ class _Scan(Struct):
 class _WaitingAction(BulkAction):
     """An action on the tasks of one queue that have certain ids or match a filter.
 
-    A *pass* goes through the queue once, in steps. Workers go on meanwhile, and one that delays a task may put it
+    A *pass* goes through the queue once, in pages. Workers go on meanwhile, and one that delays a task may put it
     where the pass has already been. So if a pass has selected a task that was delayed or delivered before, another
     pass follows, up to `_PASSES_MAX`. A few named ids are looked up before the queue is scanned for them.
     """
@@ -184,17 +184,17 @@ class _WaitingAction(BulkAction):
 
     def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         at = decode_cursor(cursor, _Position)
-        is_first_step = at.ids is None
+        is_first_page = at.ids is None
         wanted = set(self._ids or ()) if at.ids is None else set(at.ids)
         scan = _Scan(at, dry_run=dry_run, wanted=wanted, made_ready=frozenset(at.made_ready))
 
-        if is_first_step:
+        if is_first_page:
             resumed = self._resume(dry_run)
             scan.count_tasks(resumed)
             scan.warnings.update([_LEFT_OVER] * len(resumed))
 
         has_few_ids = self._ids is not None and len(scan.wanted) <= _SOUGHT_MAX
-        if is_first_step and has_few_ids:
+        if is_first_page and has_few_ids:
             go_on: str | _Next = self._seek_wanted(scan)
         else:
             go_on = self._scan_on(scan)
@@ -214,8 +214,8 @@ class _WaitingAction(BulkAction):
         return BulkReport(scan.count, warnings=dict(scan.warnings), skipped=dict.fromkeys(sorted(scan.wanted), reason))
 
     def _seek_wanted(self, scan: _Scan) -> _Next:
-        """Visit the places where a few named tasks probably are."""
-        for state, cursor in self._places(scan.wanted):
+        """Visit the positions where a few named tasks probably are."""
+        for state, cursor in self._probable_positions(scan.wanted):
             self._visit(scan, state, cursor)
         return _Next.SCAN_FROM_START if scan.wanted else _Next.END_OF_PASS
 
@@ -231,18 +231,18 @@ class _WaitingAction(BulkAction):
         """Change or count the selected messages in one part of the queue, and return the broker's next cursor."""
         decide = partial(self._decide, scan)
         if scan.dry_run:
-            step = self._backlog.scan(self._queue, state, cursor, PAGE_SIZE)
-            selected = self._counted([view for view in step.messages if decide(view) != "keep"])
+            page = self._backlog.scan(self._queue, state, cursor, PAGE_SIZE)
+            selected = self._counted([view for view in page.messages if decide(view) != "keep"])
         else:
-            step = self._backlog.change(self._queue, state, cursor, PAGE_SIZE, Change(decide, self.makes_ready))
-            selected = self._counted(step.messages)
-            if step.messages:
-                self._finish([view.message for view in step.messages])
+            page = self._backlog.change(self._queue, state, cursor, PAGE_SIZE, Change(decide, self.makes_ready))
+            selected = self._counted(page.messages)
+            if page.messages:
+                self._finish([view.message for view in page.messages])
                 scan.changed += selected
 
         scan.count_tasks([view.message.id for view in selected])
         scan.warnings.update(text for view in selected for text in self._warnings_about(view.message))
-        return step.cursor
+        return page.cursor
 
     def _counted(self, views: Sequence[ScannedMessage]) -> Sequence[ScannedMessage]:
         """Return the selected messages that count as tasks. A spent timer is changed too, but is not counted."""
@@ -277,7 +277,7 @@ class _WaitingAction(BulkAction):
         return match is Match.YES
 
     def _next_position(self, scan: _Scan, go_on: str | _Next) -> _Position | None:
-        """Return where the next step begins, if there is one."""
+        """Return where the next page begins, if there is one."""
         at = scan.at
         selected = [*scan.changed, *scan.postponed]
         may_have_missed = at.may_have_missed or any(view.attempt or view.state == "delayed" for view in selected)
@@ -301,8 +301,8 @@ class _WaitingAction(BulkAction):
             made_ready=made_ready[-_REMEMBERED_MAX:],
         )
 
-    def _places(self, wanted: set[str]) -> Iterator[tuple[WaitingState, str]]:
-        """Yield the places where tasks probably are, for as long as they are wanted."""
+    def _probable_positions(self, wanted: set[str]) -> Iterator[tuple[WaitingState, str]]:
+        """Yield the positions where tasks probably are, for as long as they are wanted."""
         states: Sequence[WaitingState] = [self._state] if self._state else get_args(WaitingState)
         for task_id in sorted(wanted):
             for state in states:
@@ -329,7 +329,7 @@ class InEachQueue(BulkAction):
     """Carries out an action in several queues, one after the other.
 
     Args:
-        queues: The names of the queues. Those of the first step hold for the later ones.
+        queues: The names of the queues. Those of the first page hold for the later ones.
         action_in: Returns the action for one queue.
     """
 
@@ -338,11 +338,11 @@ class InEachQueue(BulkAction):
         self._action_in = action_in
 
     def start(self) -> str:
-        """Return the cursor of the first step, which holds that of each queue."""
+        """Return the cursor of the first page, which holds that of each queue."""
         return encode_cursor([(queue, self._action_in(queue).start()) for queue in self._queues])
 
     def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
-        """Carry out one step in the first queue that is not finished."""
+        """Carry out one page in the first queue that is not finished."""
         remaining = decode_cursor(cursor, list[tuple[str, str]])
         if not remaining:
             return BulkReport()
@@ -451,7 +451,7 @@ class Delete(_WaitingAction):
         """The ids that this action has last moved to `DELETING_QUEUE`, whose original queue is therefore known."""
 
     def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
-        """Carry out one step. Nothing is deleted while the result store is known to be unavailable."""
+        """Carry out one page. Nothing is deleted while the result store is known to be unavailable."""
         # The result is not used. The read only raises if the result store is unavailable.
         self._connections.records([self._queue])
         self._ender = CallEnder(self._connections, self._tasks)
@@ -489,12 +489,12 @@ class Delete(_WaitingAction):
         done = list[str]()
         cursor = None
         while True:
-            step = self._backlog.scan(DELETING_QUEUE, None, cursor, PAGE_SIZE)
-            found = [view.message for view in step.messages if self._ender.can_read(view.message)]
+            page = self._backlog.scan(DELETING_QUEUE, None, cursor, PAGE_SIZE)
+            found = [view.message for view in page.messages if self._ender.can_read(view.message)]
             done += (each.id for each in found)
             if found and not dry_run and self._remove(found, cursor):
                 continue  # the same cursor now leads to the messages after the removed ones
-            if (cursor := step.cursor) is None:
+            if (cursor := page.cursor) is None:
                 return done
 
     def _remove(self, messages: Sequence[Message], cursor: str | None) -> int:
@@ -531,11 +531,11 @@ class Purge(Delete):
         """Return whether the queue has a call that must be ended, so that the broker's own purge is not enough."""
         cursor = None
         while True:
-            step = self._backlog.scan(self._queue, None, cursor, PAGE_SIZE)
+            page = self._backlog.scan(self._queue, None, cursor, PAGE_SIZE)
             ender = CallEnder(self._connections, self._tasks)
-            if any(ender.has_dependents(view.message) for view in step.messages):
+            if any(ender.has_dependents(view.message) for view in page.messages):
                 return True
-            if (cursor := step.cursor) is None:
+            if (cursor := page.cursor) is None:
                 return False
 
     def _counted(self, views: Sequence[ScannedMessage]) -> Sequence[ScannedMessage]:

@@ -1,10 +1,10 @@
 """Samples of queues and their rates of change, at a cost that long queues do not raise for each reader.
 
-The two classes mean different things by *sample*. For `SampleCache`, it is some messages from all parts of a queue. For
-`RateMeter`, it is a measurement of a queue's length at one time.
+`SampleCache` keeps samples, each of which has some messages from all parts of a queue. `RateMeter` keeps readings of a
+queue's length, and computes the rates from their differences.
 
-An action that changes a queue, such as a purge, calls `DepthCache.forget`. Both classes then discard their earlier
-samples.
+An action that changes a queue, such as a purge, calls `DepthCache.forget`. Both classes then discard what they
+have kept.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _INTERVAL_MIN_S = 0.5
 _WINDOW_S = 30.0
 """Rates are averages over about this time."""
 _GAP_MAX_S = 120.0
-"""Older samples say nothing about the present."""
+"""Older readings say nothing about the present."""
 _UNEXPLAINED_MAX = 0.1
 """The share of a queue's growth that may be missing from its arrivals, as when transactions commit out of order."""
 
@@ -57,16 +57,16 @@ class SampleCache:
 
 
 class Rates(NamedTuple):
-    """Tasks per second. What the samples do not show is None."""
+    """Tasks per second. What the readings do not show is None."""
 
     growth: float | None = None
     arriving: float | None = None
     leaving: float | None = None
     has_just_shrunk: bool = False
-    """Whether the last sample has fewer tasks than the one before."""
+    """Whether the last reading has fewer tasks than the one before."""
 
 
-class _Sample(NamedTuple):
+class _Reading(NamedTuple):
     """A measurement of a queue at the monotonic time `at`. The next one is due at `next_at`."""
 
     at: float
@@ -75,51 +75,51 @@ class _Sample(NamedTuple):
 
 
 class RateMeter:
-    """The recent samples of each queue. Those from before an action of this process do not count. Thread-safe."""
+    """The recent readings of each queue. Those from before an action of this process do not count. Thread-safe."""
 
     def __init__(self, depths: DepthCache) -> None:
         self._depths = depths
         self._lock = threading.Lock()
-        self._samples: dict[str, list[_Sample]] = {}
+        self._readings: dict[str, list[_Reading]] = {}
 
-    def sample(self, backlog: Backlog | None, depth: Depth, *, is_forced: bool = False) -> Rates:
-        """Take a sample if one is due, and return the rates of a queue."""
+    def rates(self, backlog: Backlog | None, depth: Depth, *, is_forced: bool = False) -> Rates:
+        """Take a reading if one is due, and return the rates of a queue."""
         with self._lock:
             now = time.monotonic()
             since = max(now - _GAP_MAX_S, self._depths.forgotten_at)
-            samples = [each for each in self._samples.get(depth.queue, ()) if each.at >= since]
+            readings = [each for each in self._readings.get(depth.queue, ()) if each.at >= since]
 
-            needs_sample = not samples or is_forced or now >= samples[-1].next_at
-            if needs_sample:
+            needs_reading = not readings or is_forced or now >= readings[-1].next_at
+            if needs_reading:
                 measure = QueueMeasure(depth.ready + depth.delayed, None, None)
                 if backlog is not None and measure.waiting:
                     # Given the mark of the previous measure, the broker also counts the tasks that have arrived since.
-                    last_mark = samples[-1].measure.mark if samples else None
+                    last_mark = readings[-1].measure.mark if readings else None
                     measure = backlog.measure(depth.queue, last_mark)
                 elif depth.is_estimate:
-                    return _rates(samples)
-                # The last sample is kept even if it is older than the window, so that there is one to compare with.
-                samples = [each for each in samples[:-1] if now - each.at < _WINDOW_S] + samples[-1:]
-                samples.append(_Sample(now, max(now + _INTERVAL_MIN_S, reuse_until(now)), measure))
+                    return _rates(readings)
+                # The last reading is kept even if it is older than the window, so that there is one to compare with.
+                readings = [each for each in readings[:-1] if now - each.at < _WINDOW_S] + readings[-1:]
+                readings.append(_Reading(now, max(now + _INTERVAL_MIN_S, reuse_until(now)), measure))
 
-            self._samples[depth.queue] = samples
-            return _rates(samples)
+            self._readings[depth.queue] = readings
+            return _rates(readings)
 
 
-def _rates(samples: Sequence[_Sample]) -> Rates:
-    if len(samples) < 2:
+def _rates(readings: Sequence[_Reading]) -> Rates:
+    if len(readings) < 2:
         return Rates()
 
-    # Each sample has the number of tasks that have arrived since the one before, or None if the broker could not count
-    # them. They are taken from the newest sample backwards, up to the first None.
-    arrivals = [*takewhile(lambda count: count is not None, (each.measure.arrived for each in samples[:0:-1]))]
-    first = samples[-len(arrivals) - 1] if arrivals else samples[0]
-    last = samples[-1]
+    # Each reading has the number of tasks that have arrived since the one before, or None if the broker could not count
+    # them. They are taken from the newest reading backwards, up to the first None.
+    arrivals = [*takewhile(lambda count: count is not None, (each.measure.arrived for each in readings[:0:-1]))]
+    first = readings[-len(arrivals) - 1] if arrivals else readings[0]
+    last = readings[-1]
 
     span_s = last.at - first.at
     grown = last.measure.waiting - first.measure.waiting
     arrived = sum(filter(None, arrivals))
-    has_shrunk = last.measure.waiting < samples[-2].measure.waiting
+    has_shrunk = last.measure.waiting < readings[-2].measure.waiting
 
     # Tasks that were moved here or returned by a worker make a queue grow without counting as arrivals. If the arrivals
     # explain too little of the growth, they cannot be relied on, and only the growth is reported.

@@ -140,7 +140,7 @@ class LimitOperations:
     def reset(self, name: str, *, key: object = None) -> bool:
         """Undo `set` for one key or, without `key`, what was set for all keys. Return whether anything changed.
 
-        It also ends two kinds of wait: a *hold*, with which a task has closed the limit for a time, and the wait after
+        It also ends two kinds of wait: a cooldown, with which a task has closed the limit for a time, and the wait after
         a start whose cost has counted as many starts. For a limit with `by`, these end only for the given `key`.
         """
         limit = self._declared(name).limit

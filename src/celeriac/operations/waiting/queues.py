@@ -83,8 +83,8 @@ _INTERVAL_MAX_S = 60
 _WATCHED_MIN_S = 10.0
 """A task without a send time has an age once this process has seen it waiting for this long."""
 _LANES_MAX = 1000
-_HISTORY_STEP_S = 5
-_HISTORY_STEPS = 6
+_HISTORY_INTERVAL_S = 5
+_HISTORY_INTERVALS = 6
 
 
 class WaitingTask(Struct, frozen=True):
@@ -207,7 +207,7 @@ class QueueOperations:
             names: The queues to count. By default, all that the broker knows.
             configured: Also count the queues that the app's settings and tasks name, even if nothing was sent to them yet.
             exact: Count a long queue again even if that was done in the last few seconds.
-            periodic: Reuse the count of a long queue for up to two minutes, as a job that runs all day should.
+            periodic: Reuse the count of a long queue for up to two minutes, as a monitor that runs all day should.
 
         Returns:
             One entry for each queue, sorted by name.
@@ -348,11 +348,11 @@ class QueueOperations:
             raise InvalidArgument("interval_s", f"expected 0 to {_INTERVAL_MAX_S} seconds, not {interval_s!r}")
 
         backlog = self._connections.broker().backlog
-        found = [(depth, self._meter.sample(backlog, depth)) for depth in self._depths(names, configured=configured)]
+        found = [(depth, self._meter.rates(backlog, depth)) for depth in self._depths(names, configured=configured)]
         if interval_s and any(each.ready and rates.growth is None for each, rates in found):
             time.sleep(interval_s)
             depths = self._depths(names, configured=configured, exact=backlog is None)
-            found = [(depth, self._meter.sample(backlog, depth, is_forced=True)) for depth in depths]
+            found = [(depth, self._meter.rates(backlog, depth, is_forced=True)) for depth in depths]
 
         runs_per_s = self._runs_per_s() if any(rates.leaving is None for _, rates in found) else {}
         counts = self._connections.counts([depth for depth, _ in found])
@@ -394,11 +394,11 @@ class QueueOperations:
 
     def _runs_per_s(self) -> Mapping[str, float]:
         """Return the recent runs by queue from the task history, which sees the tasks that pass between two samples."""
-        until_at = (time.time() // _HISTORY_STEP_S) * _HISTORY_STEP_S
+        until_at = (time.time() // _HISTORY_INTERVAL_S) * _HISTORY_INTERVAL_S
         runs = Counter[str]()
-        span_s = _HISTORY_STEP_S * _HISTORY_STEPS
+        span_s = _HISTORY_INTERVAL_S * _HISTORY_INTERVALS
         with suppress(CeleriacError, NotImplementedError):  # the history is optional
-            for at, activity in self._connections.history().activity(_HISTORY_STEP_S, until_at - span_s).items():
+            for at, activity in self._connections.history().activity(_HISTORY_INTERVAL_S, until_at - span_s).items():
                 if at < until_at:
                     runs.update(activity.runs_by_queue)
         return {queue: count / span_s for queue, count in runs.items()}
@@ -440,9 +440,9 @@ class QueueOperations:
             return WaitingPage(describe_waiting(self._connections, found), next_cursor, examined, unreadable)
 
         whole = whole or limit is None
-        for step in self._steps(queue, matches.state, cursor, min(wanted + 1, PAGE_SIZE)):
-            examined += step.passed
-            for view in step.messages:
+        for scanned in self._scan_pages(queue, matches.state, cursor, min(wanted + 1, PAGE_SIZE)):
+            examined += scanned.passed
+            for view in scanned.messages:
                 match = matches.compare(view.message)
                 unreadable += match is Match.UNKNOWN
                 if match is Match.YES:
@@ -457,7 +457,7 @@ class QueueOperations:
             if not whole and examined >= _EXAMINED_MAX:
                 # A small queue is read to its end, so that its page is not empty while there are matches.
                 if len(found) == wanted or sum(self._sizes(queue, None).values()) > READ_WHOLE_MAX:
-                    return page(step.cursor)
+                    return page(scanned.cursor)
                 whole = True
         return page(None)
 
@@ -488,7 +488,10 @@ class QueueOperations:
         if is_sample:
             parts = self._sample_parts(queue, matches.state)
         else:
-            parts = ((step.messages, len(step.messages)) for step in self._steps(queue, matches.state, None, PAGE_SIZE))
+            parts = (
+                (scanned.messages, len(scanned.messages))
+                for scanned in self._scan_pages(queue, matches.state, None, PAGE_SIZE)
+            )
 
         counts = dict[str | None, float]()
         examined = 0
@@ -542,7 +545,9 @@ class QueueOperations:
         sizes: dict[WaitingState, int] = {"ready": depth.ready, "delayed": depth.delayed}
         return {state: sizes[state]} if state else sizes
 
-    def _steps(self, queue: str, state: WaitingState | None, cursor: str | None, first_size: int) -> Iterator[ScanPage]:
+    def _scan_pages(
+        self, queue: str, state: WaitingState | None, cursor: str | None, first_size: int
+    ) -> Iterator[ScanPage]:
         """Scan a queue from `cursor` on, and yield it in parts, without spent timers and repeated tasks.
 
         A part has `first_size` messages until one has found any, so that a short page usually costs one small read.
@@ -551,15 +556,15 @@ class QueueOperations:
         size = first_size
         returned: set[str] = set()  # a task that a limit delays again can come up twice
         while True:
-            step = backlog.scan(queue, state, cursor, size)
-            live = without_spent_timers(self._connections.app, step.messages)
+            scanned = backlog.scan(queue, state, cursor, size)
+            live = without_spent_timers(self._connections.app, scanned.messages)
             views = [view for view in live if not (view.attempt and view.message.id in returned)]
             returned.update(view.message.id for view in views if view.attempt)
-            yield ScanPage(views, step.cursor, step.passed + len(step.messages) - len(live))
+            yield ScanPage(views, scanned.cursor, scanned.passed + len(scanned.messages) - len(live))
 
-            if (cursor := step.cursor) is None:
+            if (cursor := scanned.cursor) is None:
                 return
-            if step.messages or step.passed:
+            if scanned.messages or scanned.passed:
                 size = PAGE_SIZE
 
     def moving(self, queue: str, selection: str | Sequence[str] | WaitingFilter, *, to: str) -> BulkAction:

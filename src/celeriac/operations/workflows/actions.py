@@ -29,7 +29,7 @@ from celeriac.operations.workflows.model import WorkflowPage
 from celeriac.result.diagnosis import REPLY_TIMEOUT_S, Explainer, ask_workers
 
 _SEARCHED_MAX = 10
-"""For how many ids one step searches the queues and asks the workers."""
+"""For how many ids one page searches the queues and asks the workers."""
 _NOT_FOUND = "no task or workflow has this id, in any queue, worker or store"
 _NOT_SEEN = "not seen, because not everything could be searched; the cancellation is recorded all the same"
 _ONLY_MEMBER = "not selected, because only one member matches; name the id of that member, or of the whole workflow"
@@ -69,11 +69,11 @@ class CancelIds(BulkAction):
         self._are_workflows = are_workflows
 
     def start(self) -> str:
-        """Return the cursor of the first step."""
+        """Return the cursor of the first page."""
         return encode_cursor(0)
 
     def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
-        """Carry out one step."""
+        """Carry out one page."""
         start = max(0, decode_cursor(cursor, int))
         end = start + PAGE_SIZE
         findings = self._look_for(self._ids[start:end])
@@ -204,11 +204,11 @@ class OnMatchingWorkflows(BulkAction):
         self._act_on = act_on
 
     def start(self) -> str:
-        """Return the cursor of the first step."""
+        """Return the cursor of the first page."""
         return encode_cursor((max(time.time(), self._app._celeriac.times.wall()), None))
 
     def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
-        """Carry out one step."""
+        """Carry out one page."""
         until_at, page_cursor = decode_cursor(cursor, tuple[float, str | None])
         page = self._read_page(limit=PAGE_SIZE, cursor=page_cursor)
         earlier = [each for each in page.workflows if (each.ended_at or each.started_at or 0.0) <= until_at]

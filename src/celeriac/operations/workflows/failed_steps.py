@@ -115,9 +115,9 @@ def failed_steps_of(connections: Connections, end_ids: Collection[str]) -> dict[
     sent_at = min(created_at(end_id) or 0.0 for end_id in wanted_ids)
     found: dict[str, list[DeadLetter]] = {}
     for letter in newest_failures(connections, sent_at or None):
-        place = canvas_position_of(connections.app, letter.message)
-        if place is not None and place.end_id in wanted_ids:
-            found.setdefault(place.end_id, []).append(letter)
+        position = canvas_position_of(connections.app, letter.message)
+        if position is not None and position.end_id in wanted_ids:
+            found.setdefault(position.end_id, []).append(letter)
     return found
 
 
@@ -141,8 +141,8 @@ class _Membership:
         # If the end is not known, the task's own kept message may name it.
         own = None if end_id else connections.letters([task_id]).get(task_id)
         if own is not None:
-            place = workflow_position_of(head_of(own.message), request_of(own.message, self._formats))
-            end_id = "" if place is None else place.end_id
+            position = workflow_position_of(head_of(own.message), request_of(own.message, self._formats))
+            end_id = "" if position is None else position.end_id
         self._blocks = {block_of(task_id), block_of(end_id or task_id)}
         """The blocks of the task's id and of its workflow's end. An id that is not sequential is its own block."""
 
@@ -156,8 +156,8 @@ class _Membership:
         request = request_of(message, self._formats)
         if request is None:
             return False
-        place = workflow_position_of(head, request)
-        if place is not None and block_of(place.end_id) in self._blocks:
+        position = workflow_position_of(head, request)
+        if position is not None and block_of(position.end_id) in self._blocks:
             return True
         with suppress(DecodeError):  # its signatures are malformed
             return any(step.id == self._task_id for step in following_steps(request))

@@ -46,7 +46,7 @@ _ROUNDS_MAX = 6
 _TASKS_MAX = 5000
 _SHOWN_MAX = 200
 _SIBLINGS_MAX = 6
-"""If more tasks have the same name and place, the rest is shown as one node."""
+"""If more tasks have the same name and position, the rest is shown as one node."""
 
 
 class WorkflowNode(Struct, frozen=True):
@@ -486,12 +486,12 @@ def _fold_siblings(tasks: dict[str, _Task], kept_id: str) -> list[_Task]:
         for earlier in task.after:
             followers[earlier].add(task.id)
 
-    places: defaultdict[object, list[_Task]] = defaultdict(list)
+    by_position: defaultdict[object, list[_Task]] = defaultdict(list)
     for task in tasks.values():
-        places[task.name, frozenset(task.after), frozenset(followers[task.id])].append(task)
+        by_position[task.name, frozenset(task.after), frozenset(followers[task.id])].append(task)
 
     nodes: list[_Task] = []
-    for siblings in places.values():
+    for siblings in by_position.values():
         siblings.sort(
             key=lambda task: (
                 task.id != kept_id,

@@ -62,13 +62,17 @@ class FailedWorkflows:
         unreadable_ids: set[str] = set()
         journals = begun_journals(app, [letter.message.id for letter in letters], unreadable_ids)
         durable_ids = journals.keys() | unreadable_ids
-        places = {each.message.id: place for each in letters if (place := canvas_position_of(app, each.message))}
+        canvas_positions = {
+            each.message.id: in_canvas for each in letters if (in_canvas := canvas_position_of(app, each.message))
+        }
 
-        in_workflows = [each for each in letters if each.message.id in durable_ids or each.message.id in places]
+        in_workflows = [
+            each for each in letters if each.message.id in durable_ids or each.message.id in canvas_positions
+        ]
         evidence = dict(zip(map(id, in_workflows), evidence_of_letters(self._connections, in_workflows), strict=True))
-        step_counts = Counter(place.end_id for place in places.values() if place.end_id)
+        step_counts = Counter(in_canvas.end_id for in_canvas in canvas_positions.values() if in_canvas.end_id)
         end_records = dict(zip(step_counts, self._connections.records([*step_counts]), strict=True))
-        recorded = self._recorded([*{place.end_id or task_id for task_id, place in places.items()}])
+        recorded = self._recorded([*{in_canvas.end_id or task_id for task_id, in_canvas in canvas_positions.items()}])
 
         for letter in letters:
             candidate = Candidate(SOURCE, encode_cursor(letter.buried_at), letter.buried_at)
@@ -78,14 +82,14 @@ class FailedWorkflows:
                 continue
 
             # A durable task is listed under its canvas, unless the id of the canvas is its own or is not known.
-            place = places.get(letter.message.id)
-            if place is None or (letter.message.id in durable_ids and place.end_id in {"", letter.message.id}):
+            in_canvas = canvas_positions.get(letter.message.id)
+            if in_canvas is None or (letter.message.id in durable_ids and in_canvas.end_id in {"", letter.message.id}):
                 yield self._with_row(candidate, letter, self._durable_row(letter, own_evidence), ())
             else:
-                row = self._canvas_row(letter, place, end_records, max(0, step_counts[place.end_id] - 1))
+                row = self._canvas_row(letter, in_canvas, end_records, max(0, step_counts[in_canvas.end_id] - 1))
                 if row.id == letter.message.id:
                     row = replace(row, state=state_of(own_evidence, self._now))
-                yield self._with_canvas_row(candidate, letter, row, place.end_name, recorded.get(row.id))
+                yield self._with_canvas_row(candidate, letter, row, in_canvas.end_name, recorded.get(row.id))
 
     def _recorded(self, canvas_ids: Sequence[str]) -> Mapping[str, WorkflowRecord | None]:
         if self._index is None:
@@ -114,16 +118,20 @@ class FailedWorkflows:
         )
 
     def _canvas_row(
-        self, letter: DeadLetter, place: WorkflowPosition, end_records: Mapping[str, Record | None], other_count: int
+        self,
+        letter: DeadLetter,
+        in_canvas: WorkflowPosition,
+        end_records: Mapping[str, Record | None],
+        other_count: int,
     ) -> WorkflowSummary:
         message = letter.message
-        workflow_id = place.end_id or message.id
+        workflow_id = in_canvas.end_id or message.id
         name = head_of(message).shadow or message.task
 
         return WorkflowSummary(
             id=workflow_id,
             kind="canvas",
-            name=name_of_canvas(name, place.end_name, is_group=place.end_id in place.group_ids),
+            name=name_of_canvas(name, in_canvas.end_name, is_group=in_canvas.end_id in in_canvas.group_ids),
             state=state_of(Evidence(record=end_records.get(workflow_id), canvas_state=FAILURE), self._now),
             started_at=created_at(message.id),
             error=replace(self._error_of(letter, call=name), other_count=other_count),

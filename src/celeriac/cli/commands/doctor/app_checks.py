@@ -317,7 +317,7 @@ def _find_queues(
 ) -> Iterator[Finding]:
     """Add the queues that tasks, calls and the schedule use to `queues`, and yield the routes that are invalid."""
     router = app._celeriac.router()
-    # Each use is a task's name, the options that address it, and its place. The name is empty for a call or a periodic
+    # Each use is a task's name, the options that address it, and its location. The name is empty for a call or a periodic
     # task, so that no route is looked up for those.
     uses: list[tuple[str, Mapping[str, Any], Location | None]] = [
         (name, {key: getattr(task, key) for key in ADDRESS if getattr(task, key, None)}, location_of_task(task))

@@ -85,10 +85,10 @@ def check_attributes(tasks: Mapping[str, Any]) -> Iterator[Finding]:
     # class.
     tasks_by_attribute: dict[tuple[int, str], list[Any]] = defaultdict(list)
     for task in tasks.values():
-        for owner in attribute_owners(task):
-            for name, value in vars(owner).items():
+        for definer in attribute_owners(task):
+            for name, value in vars(definer).items():
                 if not name.startswith("_") and is_plain_data(value) and value is not None and value is not False:
-                    tasks_by_attribute[id(owner), name].append(task)
+                    tasks_by_attribute[id(definer), name].append(task)
     for (_, name), sharing_tasks in tasks_by_attribute.items():
         advice = _attribute_advice(name, sharing_tasks)
         if advice and not any(reads_attribute(task, name) for task in sharing_tasks):

@@ -4,8 +4,8 @@
 differently than in Celery, becomes a `Finding` of the check ``habit`` at once. Other facts, such as the names imported
 from ``celery`` and the assignments to settings, are collected in the `Source` for the checks that run later.
 
-A file is *own* if it belongs to the project, and not to an installed package. Code is *guarded* if it is prepared for a
-missing name, as under ``except ImportError`` or ``if hasattr(...)``. Names in guarded code are not collected.
+A file is *own* if it belongs to the project, and not to an installed package. Code is *conditional* if it is prepared for a
+missing name, as under ``except ImportError`` or ``if hasattr(...)``. Names in conditional code are not collected.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _RELEVANT = re.compile(
 _OBJECT_PATH = re.compile(r"celery(\.\w+)+:\w+")
 """A string such as ``celery.beat:Scheduler``. It needs the colon, as names of loggers and tasks look like modules."""
 _IMPORT_ERRORS = re.compile(r"\b(ImportError|ModuleNotFoundError|AttributeError)\b")
-_GUARDS = re.compile(r"\b(TYPE_CHECKING|VERSION|version_info|hasattr)\b")
+_EXISTENCE_TESTS = re.compile(r"\b(TYPE_CHECKING|VERSION|version_info|hasattr)\b")
 _HOOKS = frozenset({"on_success", "on_failure", "after_return"})
 # A pool of multiprocessing also has a method apply_async, and source code does not show whose is called.
 _OPTIONS_OF_PROCESS_POOLS = frozenset({"func", "kwds", "callback", "error_callback"})
@@ -154,11 +154,11 @@ class _Reader(ast.NodeVisitor):
         self._file = file
         self._is_own = is_own
         self._imported: dict[str, str] = {}
-        """The dotted name that each imported name stands for, or "" for one that a guarded ``from`` has imported."""
+        """The dotted name that each imported name stands for, or "" for one that a conditional ``from`` has imported."""
         self._groups: set[str] = set()
         """The variables that were assigned a ``group(...)``."""
         self._function: ast.FunctionDef | ast.AsyncFunctionDef | None = None
-        self._is_guarded = False
+        self._is_conditional = False
         """Whether the current code is prepared for a missing name, as under ``except ImportError`` or ``hasattr``."""
 
     def _dotted(self, node: ast.expr) -> str:
@@ -175,26 +175,26 @@ class _Reader(ast.NodeVisitor):
         """Record the use of a dotted name, so that a later check can ask whether the compatibility package has it."""
         if self._is_own and name.endswith(".Celery"):
             self._source.names_celery_class = True
-        if name.partition(".")[0] == "celery" and not self._is_guarded:
+        if name.partition(".")[0] == "celery" and not self._is_conditional:
             self._source.names.append((name, Location(self._file, node.lineno), self._is_own))
 
     def _report_pattern(self, node: ast.expr | ast.keyword, message: str) -> None:
         self._source.findings.append(Finding("warning", "habit", message, Location(self._file, node.lineno)))
 
-    def _visit_guarded(self, node: ast.AST, is_guard: bool) -> None:
+    def _visit_conditional(self, node: ast.AST, expects_absence: bool) -> None:
         """Skip the names in code that is prepared for their absence."""
-        outer = self._is_guarded
-        self._is_guarded = self._is_guarded or is_guard
+        outer = self._is_conditional
+        self._is_conditional = self._is_conditional or expects_absence
         self.generic_visit(node)
-        self._is_guarded = outer
+        self._is_conditional = outer
 
     def visit_Try(self, node: ast.Try) -> None:
         caught = " ".join(ast.unparse(one.type) for one in node.handlers if one.type and not _raises(one))
-        is_guard = bool(_IMPORT_ERRORS.search(caught))
-        for statement in node.body if is_guard else ():
+        expects_absence = bool(_IMPORT_ERRORS.search(caught))
+        for statement in node.body if expects_absence else ():
             if isinstance(statement, ast.ImportFrom) and not statement.level:
                 self._note_optional_names(statement)
-        self._visit_guarded(node, is_guard)
+        self._visit_conditional(node, expects_absence)
 
     def _note_optional_names(self, node: ast.ImportFrom) -> None:
         for alias in node.names:
@@ -203,7 +203,7 @@ class _Reader(ast.NodeVisitor):
                 self._source.optional_names.append((name, Location(self._file, alias.lineno)))
 
     def visit_If(self, node: ast.If) -> None:
-        self._visit_guarded(node, bool(_GUARDS.search(ast.unparse(node.test))))
+        self._visit_conditional(node, bool(_EXISTENCE_TESTS.search(ast.unparse(node.test))))
 
     def visit_Import(self, node: ast.Import) -> None:
         for alias in node.names:
@@ -215,8 +215,8 @@ class _Reader(ast.NodeVisitor):
         for alias in node.names:
             name = f"{'.' * node.level}{node.module}.{alias.name}".removesuffix(".*")
             self._use(name, alias)
-            # If the import is guarded, later uses of the name count as guarded too. The empty string hides them.
-            self._imported[alias.asname or alias.name] = "" if self._is_guarded else name
+            # If the import is conditional, later uses of the name count as conditional too. The empty string hides them.
+            self._imported[alias.asname or alias.name] = "" if self._is_conditional else name
 
     def visit_Constant(self, node: ast.Constant) -> None:
         if isinstance(node.value, str) and _OBJECT_PATH.fullmatch(node.value):
@@ -259,8 +259,8 @@ class _Reader(ast.NodeVisitor):
     def _is_task_decorator(self, node: ast.expr) -> bool:
         node = node.func if isinstance(node, ast.Call) else node
         if isinstance(node, ast.Attribute) and node.attr == "task":
-            owner = self._dotted(node.value)
-            return owner in {"", "celery"} or "." in owner  # not another package's own, such as `invoke.task`
+            receiver = self._dotted(node.value)
+            return receiver in {"", "celery"} or "." in receiver  # not another package's own, such as `invoke.task`
         return self._is_ours(node, "shared_task")
 
     def visit_Assign(self, node: ast.Assign | ast.AnnAssign) -> None:
@@ -292,7 +292,7 @@ class _Reader(ast.NodeVisitor):
 
     def visit_Call(self, node: ast.Call) -> None:
         name = _last_name(node.func)
-        owner = getattr(node.func, "value", None)
+        receiver = getattr(node.func, "value", None)
         # A keyword argument of an imported function is recorded as a name too: "celery.beat.Service(hostname)".
         for keyword in node.keywords if self._dotted(node.func) else ():
             if keyword.arg:
@@ -300,16 +300,18 @@ class _Reader(ast.NodeVisitor):
         if name == "patch" and node.args:
             self._note_patch(_literal(node.args[0]), node)
 
-        if name == "scheduled" and owner is not None and self._mentions_inspect:
+        if name == "scheduled" and receiver is not None and self._mentions_inspect:
             self._source.delayed_listings.append(Location(self._file, node.lineno))
-        if name == "update" and _last_name(owner) == "conf":
+        if name == "update" and _last_name(receiver) == "conf":
             for keyword in node.keywords:
                 self._note_setting(keyword.arg or "", keyword.value, keyword)
 
-        if name in _SENDS or (name == "set" and isinstance(owner, ast.Call) and _last_name(owner.func) in {"s", "si"}):
+        if name in _SENDS or (
+            name == "set" and isinstance(receiver, ast.Call) and _last_name(receiver.func) in {"s", "si"}
+        ):
             self._check_options(node, CALL_OPTIONS)
 
-        for message in self._patterns(node, name, owner):
+        for message in self._patterns(node, name, receiver):
             self._report_pattern(node, message)
         self.generic_visit(node)
 
@@ -348,22 +350,22 @@ class _Reader(ast.NodeVisitor):
         elif name == "transaction" and value is not None:
             self._source.transactions.append(location)
 
-    def _patterns(self, call: ast.Call, name: str, owner: ast.expr | None) -> Iterator[str]:
+    def _patterns(self, call: ast.Call, name: str, receiver: ast.expr | None) -> Iterator[str]:
         """Describe a call that has another effect than in Celery."""
         # Some patterns are reported only in a file that imports `celeriac` itself, and not just ``celery``.
         is_native = any(imported.partition(".")[0] == "celeriac" for imported in self._imported.values())
         function = self._function.name if self._function else ""
 
-        if is_native and function in _HOOKS and name == "update_state" and _last_name(owner) == "self":
+        if is_native and function in _HOOKS and name == "update_state" and _last_name(receiver) == "self":
             yield (
                 f"a state set in {function} is overwritten, because the result is stored afterwards; "
                 "call update_state in the task and raise Ignore"
             )
         if name in {"mark_as_done", "mark_as_failure"} and self._expects_workflow(call):
             yield f"{name} only writes the record, and does not continue a workflow; return or raise from the task"
-        if is_native and name in {"append", "extend", "insert"} and self._is_tasks_of_group(owner):
+        if is_native and name in {"append", "extend", "insert"} and self._is_tasks_of_group(receiver):
             yield "the tasks of a group are a tuple; create the group once its members are known"
-        if is_native and name in {"delay", "apply_async"} and _is_new_task(owner):
+        if is_native and name in {"delay", "apply_async"} and _is_new_task(receiver):
             yield "a new instance of a task is not bound to an app; use the task that app.register_task() returns"
         if self._is_chord_of_chain(call):
             yield "a chain as the header of a chord runs in order, and in Celery in parallel; use a group for that"

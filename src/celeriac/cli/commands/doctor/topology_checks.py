@@ -54,7 +54,9 @@ _DIFFERENCES = (
         "while it is full, delay() raises, and a task with a follow-up for it stays unfinished until there is room",
         values=("reject-publish", "reject-publish-dlx"),
     ),
-    _Difference("x-single-active-consumer", "note", "a task that is delayed or interrupted may lose its place in it"),
+    _Difference(
+        "x-single-active-consumer", "note", "a task that is delayed or interrupted may lose its position in it"
+    ),
 )
 _REVOKED_LATE = (
     "a cancelled task with a countdown shows as REVOKED only when it is due: RabbitMQ cannot list delayed tasks, so "

@@ -68,9 +68,9 @@ class KeyCommands:
             self._question = key
             self._typed = ""
 
-    def _move(self, step: int) -> None:
+    def _move(self, offset: int) -> None:
         tasks = [task for _, task in self._state.tasks_by_time()]
-        at = next((index + step for index, task in enumerate(tasks) if task is self.selected), 0)
+        at = next((index + offset for index, task in enumerate(tasks) if task is self.selected), 0)
         self.selected = tasks[max(0, min(at, len(tasks) - 1))] if tasks else None
 
     def _answer(self, key: str, task: Task) -> None:

@@ -5,7 +5,7 @@ import { WORKFLOW_TABS } from "../scope.js";
 import { amount, awaited, badge, card, empty, go, historyHint, periodTabs, table, url, warnings } from "../widgets.js";
 import { outliers } from "./performance.js";
 
-const STEPS = { 5: "5 seconds", 60: "minute", 3600: "hour" };
+const INTERVALS = { 5: "5 seconds", 60: "minute", 3600: "hour" };
 const TASKS_SHOWN = 10;
 
 const total = (runs) => sum(Object.values(runs));
@@ -26,7 +26,7 @@ function stats({ data: { activity, workers }, depths, hasDepths, info }) {
   const all = activity && sum(activity.points.map((point) => total(point.runs)));
   // The rate counts from the first run, so that it is right soon after a start.
   const first = activity?.points.find((point) => total(point.runs));
-  const rate = first && all / Math.max(activity.step_s, activity.now - first.at);
+  const rate = first && all / Math.max(activity.interval_s, activity.now - first.at);
   const of = (...fields) => (hasDepths ? sum(depths.flatMap((depth) => fields.map((field) => depth[field]))) : undefined);
   // Like its tab, the tile has the failures that are kept, however old they are. A broker that keeps none leaves only the runs.
   const failed = info.keeps_failures
@@ -48,16 +48,16 @@ function workflowLinks() {
   return h("nav.toolbar", { "aria-label": "Workflows" }, h("span.faint", "Workflows"), ["failed", "running", "suspended"].map(link));
 }
 
-function charts({ points, step_s: step }, info) {
+function charts({ points, interval_s: interval }, info) {
   // A failure is stored a moment after its run has ended.
-  const onPick = ({ at }) => (info.keeps_failures ? go("tasks", { tab: "failed", since: at, until: at + step + 1 }) : go("tasks", { tab: "runs", outcome: "FAILURE", until: at + step }));
+  const onPick = ({ at }) => (info.keeps_failures ? go("tasks", { tab: "failed", since: at, until: at + interval + 1 }) : go("tasks", { tab: "runs", outcome: "FAILURE", until: at + interval }));
   const draw = (title, unit, series, options) =>
-    card([title, h("span.faint", unit)], chart({ title, points, step, series, ...options }), legend(series));
+    card([title, h("span.faint", unit)], chart({ title, points, interval, series, ...options }), legend(series));
   return [
-    h("div.wide-chart", draw("Throughput", `runs per ${STEPS[step]}`, [SUCCEEDED, RETRIED, FAILED, OTHER], { labels: 7 })),
+    h("div.wide-chart", draw("Throughput", `runs per ${INTERVALS[interval]}`, [SUCCEEDED, RETRIED, FAILED, OTHER], { labels: 7 })),
     h(
       "div.columns",
-      draw("Failures", `per ${STEPS[step]}`, [FAILED, RETRIED], { onPick }),
+      draw("Failures", `per ${INTERVALS[interval]}`, [FAILED, RETRIED], { onPick }),
       draw("Queue depth", "all queues", [WAITING], { kind: "area" }),
     ),
   ];

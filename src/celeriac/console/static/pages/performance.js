@@ -3,7 +3,7 @@ import { h } from "../dom.js";
 import { bytes, count, duration, growth, number } from "../format.js";
 import { amount, card, empty, periodTabs, table, url } from "../widgets.js";
 
-const STEPS = { 60: "minute", 3600: "hour", 21600: "6 hours" };
+const INTERVALS = { 60: "minute", 3600: "hour", 21600: "6 hours" };
 
 /** For each order: the title and the width of its column, its field, and how that is shown. */
 const MEASURES = {
@@ -66,16 +66,16 @@ export const performance = {
   },
 };
 
-function charts({ total, points, step_s: step }) {
+function charts({ total, points, interval_s: interval }) {
   const of = (field) => (point) => point.stats[field];
   const draw = (title, unit, series, options) =>
-    card([title, h("span.faint", unit)], chart({ title, points, step, series, ...options }), legend(series));
+    card([title, h("span.faint", unit)], chart({ title, points, interval, series, ...options }), legend(series));
   const percentiles = (title, prefix) => draw(
     title, "",
     [{ label: "p95", tone: "warn", value: of(`${prefix}_p95_s`) }, { label: "p50", tone: "busy", value: of(`${prefix}_p50_s`) }],
     { kind: "area", format: duration },
   );
-  const per = `per ${STEPS[step]}`;
+  const per = `per ${INTERVALS[interval]}`;
   const runs = [{ label: "No error", tone: "good", value: ({ stats }) => stats.runs - stats.failures - stats.retries }, { label: "Retried", tone: "warn", value: of("retries") }, { label: "Failed", tone: "bad", value: of("failures") }];
   const kept = { label: "Kept", tone: "wait", value: ({ stats }) => stats.memory_growth_bytes && Math.max(0, stats.memory_growth_bytes / 2 ** 20) };
   return h(

@@ -101,7 +101,7 @@ function depthChart(page) {
   const period = page.params.period ?? "5m";
   const series = [{ label: "Waiting", tone: "wait", value: (point) => point.waiting }];
   const content = activity
-    ? chart({ title: "Waiting tasks", points: activity.points, step: activity.step_s, series, kind: "area" })
+    ? chart({ title: "Waiting tasks", points: activity.points, interval: activity.interval_s, series, kind: "area" })
     : awaited(page.errors.activity);
   return card("Waiting tasks", content, tabs(Object.entries(PERIODS).map(([key, label]) => [label, page.url({ period: key }), key === period])));
 }
