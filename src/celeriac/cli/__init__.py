@@ -1,8 +1,8 @@
 """The command-line interface: ``celeriac -A proj worker`` or ``python -m celeriac``.
 
 `commands/` has one module or package for each command, and the other modules are shared by the commands. Read
-`program.py` first, which has the global options. Imports are lazy: ``--help`` loads no app, and a command never loads
-the dependencies of another command.
+`program.py` first, which has the *global options*: those, such as ``-A``, that come before the name of the command.
+Imports are lazy: ``--help`` loads no app, and a command never loads the dependencies of another command.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The options, the confirmation and the output of every command that changes many tasks.
 
 Such a command builds a `BulkAction`, such as the retry of all failures that match a filter, and passes it to
-`run_bulk`. The action is first previewed, which only counts its tasks. It then runs in *pages*, each of which changes
-one batch of the tasks.
+`run_bulk`. The action is first previewed, which only counts its tasks. It then runs page by page.
 """
 
 from __future__ import annotations

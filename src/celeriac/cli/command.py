@@ -2,7 +2,7 @@
 
 Besides the options with which a command is defined, there are three kinds:
 
-- A *global option*, such as ``-A``, belongs to the program and comes before the name of the command.
+- The global options belong to the program.
 - *The app's own options* are those that an app adds through ``app.user_options``. They are known only after the app has
   been imported. `celeriac.cli.user_options` keeps them and their values in the click context.
 - An *appended option* is one that another program has added to the `params` of a command.

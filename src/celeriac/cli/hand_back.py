@@ -3,8 +3,8 @@
 That command is for going back from Celeriac to Celery on Redis. Celeriac keeps delayed, claimed and limited tasks where
 Celery's workers do not look. To *hand back* such a task is to return it to Celery's list for its queue.
 
-A task that Celery would not run as it was meant is *kept*: it stays where it is, unless ``--force`` is given. The
-reason is its `Obstacle`. *Obsolete* messages, such as cancelled calls, are deleted instead of being handed back.
+A task that Celery would not run as it was meant stays where it is, unless ``--force`` is given. The reason is its
+`Obstacle`. *Obsolete* messages, such as cancelled calls, are deleted instead of being handed back.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Pid files, which hold the id of a running program and keep it from being started twice.
 
-A file is *stale* if the program that wrote it no longer runs. A Celeriac program locks its file for as long as it runs,
-so a locked file is never stale. A missing lock proves nothing, because Celery does not lock its files, and a restart
-drops the lock for a moment. A file without a lock is therefore stale only if no process has its id, or if that process
+A *stale pid file* is one whose program no longer runs. A Celeriac program locks its file for as long as it runs, so a
+locked file is never stale. A missing lock proves nothing, because Celery does not lock its files, and a restart drops
+the lock for a moment. A file without a lock is therefore stale only if no process has its id, or if that process
 started after the file was written, and so has merely reused the id.
 
 The comparison of those two times cannot replace the lock, because it is wrong after the system clock has been set.

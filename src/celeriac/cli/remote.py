@@ -1,7 +1,7 @@
 """Remote control subcommands, generated from their declarations in `celeriac._core.control.commands`.
 
-A remote command is broadcast to the running workers, and the node of each worker replies. Its *kind* is ``inspect`` or
-``control``, and `remote_group` builds the click group of that name. A *custom* command is one that the app's modules
+A remote command is broadcast to the running workers, and the node of each worker replies. Its kind is ``inspect`` or
+``control``, and `remote_group` builds the click group of that name. A *custom command* is one that the app's modules
 define. The first half of this module has the options and the output that all commands with a broadcast share.
 """
 

@@ -1,7 +1,7 @@
 """The roles of the console's users. `web/security.py` finds out who the user is, and this module what they may do.
 
-An *action* is an endpoint that changes something. Its name is its path below ``/api/``, such as ``queues/purge``. The
-*pages* are the console's code in the browser. They request ``/api/info`` to learn which actions to offer to the user.
+Actions are allowed by their names. The pages in the browser request ``/api/info`` to learn which actions to offer to
+the user.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The console as an ASGI application: static pages, and the JSON endpoints that they call.
 
-The endpoints are declared in the modules of `celeriac.console.endpoints`. A *query* is a GET endpoint, which only
-reads. An *action* is a POST endpoint, which changes something and is logged. In the background, the console also takes
-*samples* of the number of tasks in each queue for its charts, and sends warnings to their destinations.
+The endpoints are declared in the modules of `celeriac.console.endpoints`. In the background, the console also takes
+samples for its charts, and sends warnings to their destinations.
 """
 
 from __future__ import annotations

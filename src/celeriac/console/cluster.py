@@ -1,8 +1,4 @@
-"""What the endpoints are given: the app, its operations, and short-lived caches of what every page asks for.
-
-The *depth* of a queue is the number of its tasks in each state. A *sample* is one reading of the depths, which is
-recorded for the console's charts.
-"""
+"""What the endpoints are given: the app, its operations, and short-lived caches of what every page asks for."""
 
 from __future__ import annotations
 

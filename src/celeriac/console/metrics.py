@@ -1,7 +1,7 @@
 """The console's ``/metrics``: all queues, workers, schedules and warnings, whether or not a worker is running.
 
-Each of these four subjects is a *part* of the metrics. The parts are read on background threads, so that a store which
-does not answer cannot hold up the response. The gauge ``celeriac_scrape_ok`` says which parts could be read.
+These four parts of the metrics are read on background threads, so that a store which does not answer cannot hold up the
+response. The gauge ``celeriac_scrape_ok`` says which parts could be read.
 """
 
 from __future__ import annotations

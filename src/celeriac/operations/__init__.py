@@ -19,6 +19,14 @@ as an example. Users import the types of arguments and results from this module.
 The modules beside them are shared. `connections.py` opens the servers, `messages.py` describes a message,
 `task_state.py` decides the state of a task, and `state_words.py` has the word for each state. `bulk.py` divides an
 action on many tasks into pages, and `unfinished.py` remembers those that were stopped halfway.
+
+Several of these packages, the command line and the console use the following terms:
+
+- A *bulk action* changes all tasks of a selection. It does so in pages of bounded size, and its cursor is all that one
+  page passes to the next.
+- A *timeline* shows what a task has done, as rows in the order of time.
+- A *tab* is the part of the list of tasks that has one state, such as ``waiting`` or ``failed``.
+- A stored call is *stranded* if the present release cannot run it, for example because its task was renamed.
 """
 
 from __future__ import annotations

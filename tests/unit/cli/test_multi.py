@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from celeriac.cli import main
-from celeriac.cli.commands.multi.arguments import parse_nodes
+from celeriac.cli.commands.multi.arguments import parse_workers
 from celeriac.cli.commands.worker import worker
 from celeriac.cli.program import program
 from support.paths import ROOT
@@ -34,12 +34,12 @@ def worker_options(arguments: list[str]) -> dict[str, object]:
     ],
 )
 def test_nodes_are_named_or_counted(line: str, names: list[str]):
-    assert [node.name for node in parse_nodes(line.split(), "box.org", ["-E"])] == names
+    assert [node.name for node in parse_workers(line.split(), "box.org", ["-E"])] == names
 
 
 def test_the_options_of_selected_nodes_override_the_shared_ones():
     line = "a b c -c:1-2 8 -c 3 -Q:b,3 %n.q -Ofair --time-limit:c=5 -A proj --workdir=/srv -p %n.pid -- x=1"
-    nodes = parse_nodes(line.split(), "box", [])
+    nodes = parse_workers(line.split(), "box", [])
     options = [worker_options(node.arguments) for node in nodes]
     assert [(one["concurrency"], list(one["queues"] or ()), one["time_limit"]) for one in options] == [
         (8, [], None),
@@ -78,7 +78,7 @@ def example_commands() -> list[list[str]]:
 def test_the_command_lines_of_the_examples_are_valid(words: list[str]):
     name, *rest = words[words.index("-A") + 2 :] if "-A" in words else words
     if name == "multi":
-        for node in parse_nodes([word for word in rest[1:] if word != "-HUP"], "box", []):
+        for node in parse_workers([word for word in rest[1:] if word != "-HUP"], "box", []):
             assert worker_options(node.arguments)["pidfile"] == "/run/celeriac/%n.pid"
         return
     command = program.get_command(click.Context(program), name)

@@ -1,8 +1,7 @@
 """Draw the bootsteps or the workers as a Graphviz graph.
 
-A *bootstep* is a class that an app adds to its workers, which start and stop it. As in Celery, each belongs to one of
-two groups called *blueprints*: ``worker`` and ``consumer``. A bootstep may require other bootsteps of the app, and
-built-in parts of the worker.
+As in Celery, each bootstep belongs to one of the two blueprints ``worker`` and ``consumer``. It may require other
+bootsteps of the app, and built-in parts of the worker.
 """
 
 from __future__ import annotations

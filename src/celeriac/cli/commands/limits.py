@@ -1,8 +1,7 @@
 """Show and change the limits that hold for all workers.
 
-A limit may apply separately *by* some of a task's parameters, which `LimitStatus.by` names. A *key* is one value of
-those parameters, such as ``customer=acme``. A `LimitUse` has the allowance and the use of one key, or of the limit as a
-whole. A *hold* is a time for which a task has closed a limit.
+A limit may apply separately to each key, such as ``customer=acme``. `LimitStatus.by` then names the parameters. A
+`LimitUse` has the allowance and the use of one key, or of the limit as a whole.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Move tasks, results and state to another store.
 
-The command has two modes. `_move` copies everything in a store, and writes a *mark* into the source: a record that
-makes workers, schedulers and senders refuse that store. ``--unmark`` removes the mark. `_move_messages` copies or moves
-only the waiting messages, as Celery's command does, and writes no mark.
+The command has two modes. `_move` copies everything in a store, and marks the source, so that workers, schedulers and
+senders refuse that store. ``--unmark`` removes the mark. `_move_messages` copies or moves only the waiting messages, as
+Celery's command does, and writes no mark.
 
 A `Survey` compares the two stores. It counts the records that are `missing` in the destination, those that have other
 contents there (`conflicts`), and those that the destination cannot hold (`unsupported`). Each count is a `Tally`, and

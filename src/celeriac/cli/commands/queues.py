@@ -1,9 +1,7 @@
 """Show and manage queues.
 
-The subcommands parse their options, call `Operations` and print the answer. A *key* is the value of the argument by
-which a task is served in turn, ordered or limited, such as ``tenant=acme``. A *depth* is the `QueueCounts` of one
-queue. Methods such as `moving` and `deleting` change nothing yet: they return an action, which `run_bulk` previews,
-confirms and runs.
+The subcommands parse their options, call `Operations` and print the answer. Methods such as `moving` and `deleting`
+change nothing yet: they return an action, which `run_bulk` previews, confirms and runs.
 """
 
 from __future__ import annotations

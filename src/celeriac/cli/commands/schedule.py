@@ -1,7 +1,7 @@
 """List and change periodic tasks.
 
-An *entry* is one periodic task with its schedule. It is defined in the app's code, in the store, or in the code with
-changes in the store, which `EntryInfo.source` calls ``edited``. `EntryInfo.entry` is None if the entry is invalid.
+Each periodic task is defined in the app's code, in the store, or in the code with changes in the store, which
+`EntryInfo.source` calls ``edited``. `EntryInfo.entry` is None if its definition is invalid.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ def count(number: int, style: str = "") -> Text:
 
 
 def show_depths(display: Display, depths: Sequence[QueueCounts], stats: Sequence[QueueStats] = ()) -> None:
-    """Print the message counts (the *depth*) of each queue, one row per queue. A ``~`` marks an estimated count.
+    """Print the message counts of each queue, one row per queue. A ``~`` marks an estimated count.
 
     `stats` is either empty, or has one entry for each of `depths` in the same order. It adds the age and the rates.
     """

@@ -1,15 +1,14 @@
 """One task as text and as plain data: its timeline, its log lines and its stack.
 
-A *timeline* shows what a task has done, as rows in the order of time. The `kind` of a row says what it stands for:
+The `kind` of a row of a timeline says what it stands for:
 
 - ``attempt`` is one run of an ordinary task.
 - ``workflow`` is a whole durable task. It is followed by a row for each of its durable calls, such as ``step``, ``loop``,
   ``sleep`` or ``call``.
-- ``task`` is another task: a failed step of a workflow, or one of the *members* that a ``call`` has sent.
+- ``task`` is another task: a failed step of a workflow, or one of the members that a ``call`` has sent.
 - ``folded`` stands for rows that are left out.
 
-A *mark* on a row is a run that has ended in a retry, a crash or a failure, after which the task went on. The `attempts`
-of a row are the numbers of the runs that have ended the row or left a mark on it.
+The `attempts` of a row are the numbers of the runs that have ended the row or left a mark on it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The endpoints of the console's list of tasks.
 
-The list has a *tab* for each state of a task, such as ``waiting``, ``running`` or ``failed``. The further tab ``runs``
-has every run in the history, however it ended. Of the list's actions, only revoking is in this module. Moving, deleting
-and retrying are among the endpoints for queues and for failures.
+Besides the tabs of the states, the tab ``runs`` has every run in the history, however it ended. Of the list's actions,
+only revoking is in this module. Moving, deleting and retrying are among the endpoints for queues and for failures.
 """
 
 from __future__ import annotations

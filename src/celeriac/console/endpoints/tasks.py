@@ -1,8 +1,8 @@
 """The endpoints of the console's page for one task.
 
-The page shows the task's *timeline*, which has a row for each run or, for a durable task, for each step and wait. An
-*attempt* is one finished run, and a row refers to its attempts by their numbers. Arguments, results and errors are
-returned only as text of a limited length.
+The page shows the task's timeline, which has a row for each run or, for a durable task, for each step and wait. A row
+refers to its finished runs (`attempts`) by their numbers. Arguments, results and errors are returned only as text of a
+limited length.
 """
 
 from __future__ import annotations

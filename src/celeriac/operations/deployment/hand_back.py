@@ -4,8 +4,8 @@ Each message moves in one script, and no progress is recorded, so an interrupted
 Celery's workers may be consuming meanwhile, so a message enters a list only after it has been judged.
 
 A Celery worker sees only the Redis list of a queue. Celeriac keeps delayed, claimed and parked messages elsewhere, and
-also those in *lanes*, the parts of a queue for one key or limit. To *judge* a message is to decide its fate. It is
-handed back, or it is deleted because a worker of Celeriac would discard it, or it stays because of an `Obstacle`.
+also those in lanes. To *judge* a message is to decide its fate. It is handed back, or it is deleted because a worker of
+Celeriac would discard it, or it stays because of an `Obstacle`.
 """
 
 from __future__ import annotations
@@ -74,8 +74,7 @@ class HandBackPreview(Struct):
     obsolete: int = 0
     """The messages that are deleted instead.
 
-    They are revoked calls, debounced calls that a later call has superseded, and *spent* timers, which would wake a
-    durable task from a wait that has already ended.
+    They are revoked calls, debounced calls that a later call has superseded, and spent timers.
     """
     long_delays: int = 0
     """How many of the tasks to hand back are due after more than Celery's ``visibility_timeout``."""

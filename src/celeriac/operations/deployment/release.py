@@ -1,8 +1,8 @@
 """Whether this version of the code can run the work that is stored: `app.operations.release`.
 
 A new release may have removed a task or changed its parameters, while the stores still hold calls that the old one has
-sent. Such a call is *stranded*. The check reads a sample of the messages, and compares each call and the later steps of
-its workflow with the app's tasks. A finding has a *doubt* if the call might run after all.
+sent. To find these stranded calls, the check reads a sample of the messages, and compares each call and the later steps
+of its workflow with the app's tasks. If a call might run after all, the `doubt` of its finding says why.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The kinds of things that a store holds, each with the way to list and to write it.
 
-``celeriac migrate`` copies a *source* store to a *destination*, one `Kind` after the other. For each `Item` that it has
-received, the destination keeps a *receipt*: a key with a digest of the item's content. `copying.py` compares the source
-with these receipts, and writes what is missing.
+``celeriac migrate`` copies a source store to a destination, one `Kind` after the other, and each `Item` gets its own
+move receipt. `copying.py` compares the source with these receipts, and writes what is missing.
 """
 
 from __future__ import annotations
@@ -315,7 +314,7 @@ def _message_kind(
 def _converted(stored: StoredMessage, source: BrokerTransfer, destination: BrokerTransfer) -> StoredMessage:
     """Return a message as the destination has to store it, so that it keeps its position in the order of delivery.
 
-    Brokers order priority numbers differently, so a priority is converted through its *level* of urgency.
+    Brokers order priority numbers differently, so a priority is converted through its level of urgency.
     """
     message = stored.message
     level = source.level_of(message.priority)

@@ -1,8 +1,7 @@
 """The copying of one kind of item, such as results or waiting tasks, from a source store to a destination.
 
-A move may be interrupted and repeated. For each item that it has received, the destination therefore keeps a *receipt*:
-a key that holds a digest of the item's content. An item is *missing* if it has no receipt, or if its content has
-changed in the source since the receipt was written.
+A move may be interrupted and repeated, so only the missing items are copied. An item is *missing* if it has no move
+receipt, or if its content has changed in the source since the receipt was written.
 
 The destination may already have a value under the key of a missing item. Unless that value is safe to overwrite
 (`_may_replace`), the item is a *conflict*, and is not copied.

@@ -1,12 +1,11 @@
 """The phases of a move: its checks, its marks, and the order in which it copies.
 
-A *move* copies all contents of a source store to a destination. It may be interrupted, and can be repeated. It leaves
-three kinds of note in the stores:
+A move may be interrupted, and can be repeated. Besides the receipts of its items (`copying.py`), it therefore leaves
+two kinds of note in the stores:
 
-- A *mark* keeps workers and schedulers from using a store. That of the source stays, and also keeps senders away. That
-  of the destination is removed when the move is complete.
-- The *record* is the destination's lasting note of a move from this source, and says whether the move is complete.
-- A *receipt* says that the destination has received one item (`copying.py`).
+- A mark keeps workers and schedulers from using a store. That of the source stays, and also keeps senders away. That of
+  the destination is removed when the move is complete.
+- The *move record* is the destination's lasting note of a move from this source, and says whether the move is complete.
 
 The command calls `require_unused`, `recover_claims`, `survey` and `run`, in that order.
 """

@@ -2,8 +2,8 @@
 
 Each function whose name begins with ``of_`` or ``_of_`` is one check, and returns the warnings about its subject.
 
-A *storm* is a task whose recent runs nearly all raise, and many of which are retried. Storms and failing workers are
-found from the counts of recent runs in the workers' records (`celeriac._core.monitoring.recent_runs`).
+Storms of retries and failing workers are found from the counts of recent runs in the workers' records.
+`celeriac._core.monitoring.recent_runs` describes both.
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ class HealthOperations:
     def of_state(self) -> Sequence[HealthWarning]:
         """Return the warning about stored periodic tasks and pauses that a change of broker or store may have left behind.
 
-        It also restores the broker's *markers*, the tokens in the broker by which the state store recognizes it.
+        It also restores the markers by which the state store recognizes the broker.
         """
         try:
             store = self._connections.app._celeriac.state_store.open("warnings")

@@ -1,7 +1,7 @@
 """Which queues are late and which runs take too long, by the ``warning_*`` settings.
 
 ``warning_queue_age_s`` and ``warning_run_time_s`` each hold either one threshold, or a mapping whose keys are names or
-patterns such as ``mail.*``. The *entry* of a queue or a task is the key that applies to it.
+patterns such as ``mail.*``. Each queue or task is judged by the one entry of that mapping that applies to it.
 """
 
 from __future__ import annotations

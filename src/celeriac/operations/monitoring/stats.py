@@ -1,7 +1,7 @@
 """What is slow, and what uses CPU time and memory: `app.operations.stats`.
 
-The runs of a task with `stats_by` or `fair_by` are also *split* by that argument. A *value* in this module is one value
-of the argument, such as one tenant.
+The runs of a task with `stats_by` or `fair_by` are also *split* by that argument, so that each of its values, such as
+one tenant, has statistics of its own.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Each destination has a lease in the state store, and a record of what it has bee
 only the owner of the lease checks and announces, and its successor continues from the record. While the store
 fails, the last owner goes on from memory, and records afterwards what it has announced.
 
-A *destination* is the mail addresses or the webhook. A warning has a *kind*, such as ``late_queue``, and *names*, such
+A *destination* is the mail addresses or the webhook. A warning has a `kind`, such as ``late_queue``, and `names`, such
 as those of the late queues. For most kinds, the beginning (``firing``) and the end (``resolved``) are tracked for each
 name.
 """

@@ -1,8 +1,8 @@
 """The tasks in every state under one search: `app.operations.task_list`.
 
 No store has a table of all tasks. Waiting ones are in the broker, running ones on the workers, and finished ones in the
-history or among the failures. Each of these is a *tab* of the list. Durable tasks that wait are in the list of workflows. A tab is read
-through the operations of its subject, so a search selects the same tasks here as in a command.
+history or among the failures. Durable tasks that wait are in the list of workflows. Each tab is therefore read through
+the operations of its subject, so a search selects the same tasks here as in a command.
 
 Arguments have no index, so a page reads a bounded number of tasks, and has a cursor if it has not reached the end.
 """

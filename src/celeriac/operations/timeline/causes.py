@@ -1,8 +1,5 @@
 """Following a failure to the task that has raised it.
 
-A *call* is a durable task's use of `durable.call`, and the *members* are the tasks that the call has
-sent. The task's *journal* records its calls and its other steps.
-
 The error of a workflow is often not its own. A member of a call fails, the call raises that error or a `ChordError` that
 names only an id, and the workflow fails with it, perhaps after an undo. An operator needs the member: its name, its
 arguments and its traceback.

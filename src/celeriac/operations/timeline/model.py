@@ -1,8 +1,7 @@
 """The values of a timeline. Times are POSIX seconds, by the clock of the worker that has recorded them.
 
-A *timeline* shows an operator what a task has done, as rows in the order of time. It covers all runs of the task
-and, if it is durable, the tasks that it has called. A durable task has a row for each *durable call*, such as a step, a
-sleep or a `durable.call`. The tasks that a `durable.call` has sent are its *members*.
+A timeline covers all runs of a task and, if it is durable, the tasks that it has called. A durable task has a row for
+each durable call, such as a step, a sleep or a `durable.call`.
 """
 
 from __future__ import annotations

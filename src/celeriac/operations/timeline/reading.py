@@ -1,8 +1,7 @@
 """The timeline of a task: `app.operations.timelines`.
 
-A timeline has a row for each run of an ordinary task. For a durable task, it has a row for each step in its *journal*,
-the record of its progress. If such a step is a *call* (`durable.call`), its row also has the tasks that it has sent,
-its *members*. A *mark* shows a retry or a crash on a row. A *letter* is the kept message of a failed task.
+A timeline has a row for each run of an ordinary task. For a durable task, it has a row for each step in its journal. If
+such a step is a call, its row also has the members of that call.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The rows and marks of a timeline, made from a task's journal and runs. This module has no I/O.
 
-An ordinary task has a row for each run. A durable task has one for the whole workflow, and one for each *durable call* in
-its journal, such as a step, a sleep or a wait. A *mark* is a point on a row at which a run has ended in a retry, a
-crash or a failure, and after which the task has gone on.
+An ordinary task has a row for each run. A durable task has one for the whole workflow, and one for each durable call in
+its journal. A run after which the task has gone on leaves a mark on its row.
 """
 
 from __future__ import annotations

@@ -4,8 +4,11 @@
 matches a search or a key. `limits.py` shows and changes the limits for which tasks wait.
 
 A queue may be too long to read at once. `actions.py` therefore moves or deletes its tasks one page at a time, through
-the broker's `Backlog` (`_core/model/ports/backlog.py`, ADR 45). A *cursor* says where the next page begins;
-`adapters/redis/backlog.py` explains the cursors on Redis.
+the broker's `Backlog` (`_core/model/ports/backlog.py`, ADR 45). `adapters/redis/backlog.py` explains the cursors on
+Redis.
+
+A durable task that waits has a timer in its queue. If the wait ends early, the timer stays there although it no longer
+stands for a task. Such a *spent timer* is left out of lists and counts.
 
 A call whose message is deleted, dropped or purged will never reach a worker, but its caller and its workflow may be
 waiting for it. `ending.py` therefore ends such a call, with `durable_messages.py` for durable tasks. A revoked call keeps

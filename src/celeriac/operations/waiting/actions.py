@@ -1,12 +1,8 @@
 """The selection of waiting tasks, and the actions on them. `QueueOperations` is their entry point.
 
-An action goes through a queue in *pages* of bounded size, and its cursor (`_Position`) is all that one page passes to
-the next. A *step of a workflow* is unrelated. These terms are used too:
-
-- A *lane* is the part of a queue for one key or limit. An *ordered* lane delivers one message at a time, so a delayed
-  message at its front holds up the others.
-- A *continuation* is a message with which a durable task goes on, and a *timer* is a delayed one. A timer is *spent* if
-  the wait that it was to end has ended earlier.
+These are bulk actions, whose cursor holds a `_Position`. Two kinds of message need care. An ordered lane delivers one
+message at a time, so a delayed message at its front holds up the others. And the message of a durable task may be a
+continuation or a timer, which may be spent.
 """
 
 from __future__ import annotations
@@ -152,7 +148,7 @@ class _Scan(Struct):
 class _WaitingAction(BulkAction):
     """An action on the tasks of one queue that have certain ids or match a filter.
 
-    A *pass* goes through the queue once, in pages. Workers go on meanwhile, and one that delays a task may put it
+    One pass goes through the queue once, in pages. Workers go on meanwhile, and one that delays a task may put it
     where the pass has already been. So if a pass has selected a task that was delayed or delivered before, another
     pass follows, up to `_PASSES_MAX`. A few named ids are looked up before the queue is scanned for them.
     """

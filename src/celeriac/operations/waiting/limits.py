@@ -1,8 +1,8 @@
 """The cluster-wide limits: `app.operations.limits`.
 
-A limit with `by` applies separately to each *key*, which is a value of that argument, such as one tenant. The state
-store knows a key by its *digest*, and records the use of each limit or key in a *bucket*. An *override* is a rate or a
-concurrency that an operator has set in place of the one in the code.
+A limit with `by` applies separately to each key. The state store knows a key only by its digest, and records the use of
+each limit or key in a bucket. It also has the overrides, with which an operator replaces the rate or the concurrency in
+the code.
 """
 
 from __future__ import annotations

@@ -1,11 +1,5 @@
 """Queues and the tasks that wait in them: `app.operations.queues`.
 
-A *key* is a value of the argument that `fair_by`, `ordered_by` or a limit names, such as ``tenant=acme``. A broker
-keeps the tasks of one key in a *lane*, a part of their queue.
-
-A *timer* is the delayed message that wakes a suspended durable task. If the wait ends early, the timer stays in the
-queue although it no longer stands for a task. It is then *spent*.
-
 A method whose name ends in ``-ing``, such as `QueueOperations.moving`, changes nothing itself. It returns an action
 that can be previewed and run.
 """

@@ -1,13 +1,13 @@
 """The selection of messages by search words, and of the lanes in which the tasks with one key wait.
 
-An operator thinks of a *key*, such as ``tenant=acme``. A broker knows only *lanes*, whose names hold a digest of the
+An operator thinks of a key, such as ``tenant=acme``. A broker knows only lanes, whose names hold a digest of the
 key. This module translates between the two. Where the value of a key is hidden, the name of its lane stands in for it.
 
-The tasks with one key can be in several lanes. They are sent to a *fair* lane (`fair_by`) or an *ordered* lane
-(`ordered_by`). Tasks that wait for a limit or for the end of a pause are in a *limit* lane, and each fair lane gets a
+The tasks with one key can be in several lanes. They are sent to a *fair* lane (`fair_by`) or an ordered lane
+(`ordered_by`). Tasks that wait for a limit or for the end of a pause are in a *limit lane*, and each fair lane gets a
 limit lane of its own. `celeriac._core.limits.lanes` has examples of the names.
 
-A *map* is a message of `map`, `starmap` or `chunks`, which calls another task for each of its items.
+A message of `map`, `starmap` or `chunks` calls another task for each of its items, so a search looks at those calls.
 """
 
 from __future__ import annotations

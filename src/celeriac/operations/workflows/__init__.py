@@ -1,7 +1,7 @@
 """Workflows: `app.operations.workflows`.
 
-A *workflow* is a durable task with the tasks that it has called, or a *canvas*, which is a chain, a group or a chord. No
-store has a table of them, so the list is put together from what is stored anyway. `listing.py` merges these *sources*:
+No store has a table of workflows, so the list is put together from what is stored anyway. `listing.py` merges these
+sources:
 
 - `kept_failures.py` has the failed workflows, from the failures that the broker keeps.
 - `durable_tasks.py` has the open durable tasks, from the index of journals and from the workers.

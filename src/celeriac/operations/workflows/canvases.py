@@ -1,8 +1,8 @@
 """The canvas of a task, and the records of open and failed canvases.
 
-Workers with the task history record an *event* for each run in a workflow. An index merges these events into one
+Workers with the task history record an event for each run in a workflow. An index merges these events into one
 `WorkflowRecord` for each workflow (`celeriac._core.monitoring.history.workflows`). A record is known by its `end_id`,
-the id of the last task or of the *final group*, which is the id that the sender gets.
+the id of the last task or of the final group, which is the id that the sender gets.
 
 A record may lack runs, for example those of a killed worker. This module therefore also reads the failures that the
 broker keeps, and the result store. An event that it derives from a stored result is called *concluded*.

@@ -1,11 +1,10 @@
 """The failed steps of a workflow according to the broker, which knows them before the task history does.
 
-The broker keeps the message of a failed task as a *letter*, but cannot look letters up by workflow. So this module
+The broker keeps the message of a failed task as a letter, but cannot look letters up by workflow. So this module
 reads a bounded number of failures, and tests each for membership.
 
-The ids that Celeriac generates for one workflow are *sequential*, and share a prefix, their *block*. A step with such
-an id is recognized by that alone. For any other step, the message is decoded to find the *end* of its workflow, which
-is the id of the last task or group.
+The ids that Celeriac generates for one workflow are sequential, and so belong to one block. A step with such an id is
+recognized by that alone. For any other step, the message is decoded to find the end of its workflow.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The workflow of a task as a graph, from the task history and the messages in the broker.
 
-A workflow is not stored as a whole. Each run and each message only names some related tasks: its *root*, which is the
-first task of its workflow, its *parent*, which has sent it, its group, and the steps that follow it. `_Collector`
-follows these ids to find the tasks. A *letter* is the kept message of a failed or parked task.
+A workflow is not stored as a whole. Each run and each message only names some related tasks: the first task of its
+workflow, the parent that has sent it, its group, and the steps that follow it. `_Collector` follows these ids to
+find the tasks.
 
 `build_graph` then derives the edges, and puts each task into a column. *Siblings* are tasks with the same name and the
 same edges, such as the members of a group. Many siblings are *folded* into one node.

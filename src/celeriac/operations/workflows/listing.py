@@ -1,7 +1,7 @@
 """The list of workflows, and the operations on them: `app.operations.workflows`.
 
-The list has *parts*, which follow each other: the failed workflows, and then the open ones. Each part merges one or two
-sources by time. Arguments have no index, so a page examines a bounded number of candidates in each part. A flood of
+The list has two parts, which follow each other: the failed workflows, and then the open ones. Each part merges one or
+two sources by time. Arguments have no index, so a page examines a bounded number of candidates in each part. A flood of
 ordinary failures can therefore delay the failed workflows behind it, but cannot hide the open ones.
 """
 

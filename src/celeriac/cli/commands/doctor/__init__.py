@@ -2,7 +2,7 @@
 
 The command first parses the source files without running them, and collects their facts in a `Source`. It then imports
 the app, and passes both to the checks in the other modules of this package. Each check yields a `Finding` for each line
-of the report. The *compatibility package* is the distribution that makes ``import celery`` load Celeriac.
+of the report.
 """
 
 from __future__ import annotations

@@ -1,11 +1,9 @@
 """The check of ``celeriac doctor`` for stored work that this version of the code cannot run.
 
-A *release* is a version of the application's code. The stores may hold calls that an earlier release has sent. Such a
-call is *stranded* if this release cannot run it, for example because its task or a parameter was renamed.
-`StrandedCalls` groups these calls by task. Its `doubt` says why they may run after all, and is empty if they cannot.
+The stores may hold calls that an earlier release has sent, and that are stranded in this one. `StrandedCalls` groups
+these calls by task. Its `doubt` says why they may run after all, and is empty if they cannot.
 
-The *journal* of a durable task records the steps that it has finished. To *replay* a journal is to run the task's body
-with those recorded outcomes, which shows whether this release could continue the task.
+A replay of the journal of a durable task shows whether this release could continue the task.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@
 differently than in Celery, becomes a `Finding` of the check ``habit`` at once. Other facts, such as the names imported
 from ``celery`` and the assignments to settings, are collected in the `Source` for the checks that run later.
 
-A file is *own* if it belongs to the project, and not to an installed package. Code is *conditional* if it is prepared for a
-missing name, as under ``except ImportError`` or ``if hasattr(...)``. Names in conditional code are not collected.
+An *own file* belongs to the project, and not to an installed package. *Conditional code* is prepared for a missing
+name, as under ``except ImportError`` or ``if hasattr(...)``. Names in conditional code are not collected.
 """
 
 from __future__ import annotations

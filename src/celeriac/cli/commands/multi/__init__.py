@@ -1,7 +1,7 @@
 """Start and stop several workers in the background.
 
-As in Celery's command, a *node* here is a whole worker with its name and its pid file, and not the node process within
-a worker. Each is started as ``celeriac worker --detach``, and is later found through its pid file.
+Each worker has a name and a pid file. It is started as ``celeriac worker --detach``, and is later found through that
+file.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from celeriac._core.system.daemons import change_owner
 from celeriac._core.system.processes import is_running, send_signal
 from celeriac._core.system.signals import Signals, signal_number
 from celeriac.cli.command import OverridableCommand, check_command
-from celeriac.cli.commands.multi.arguments import MultiNode, parse_nodes
-from celeriac.cli.commands.worker import worker
+from celeriac.cli.commands.multi.arguments import MultiWorker, parse_workers
+from celeriac.cli.commands.worker import worker as worker_command
 from celeriac.cli.daemon import user_and_group
 from celeriac.cli.failure import (
     EXIT_CANNOT_CREATE,
@@ -39,13 +39,13 @@ from celeriac.cli.pidfile import running_pid
 _EPILOG = """
 \b
 Actions:
-  start              start the nodes that are not running
+  start              start the workers that are not running
   stop, stopwait     send SIGTERM, or another signal such as -QUIT; stopwait also waits
-  restart            stop and start one node after the other
+  restart            stop and start one worker after the other
   kill               send SIGKILL
-  show, names        print the command lines, or the node names
-  get NAME           print the command line of one node
-  expand TEMPLATE    print a template such as %n.log for each node
+  show, names        print the command lines, or the worker names
+  get NAME           print the command line of one worker
+  expand TEMPLATE    print a template such as %n.log for each worker
 
 \b
 Examples:
@@ -53,7 +53,7 @@ Examples:
   celeriac -A proj multi start 5 -c 2 -Q:1-3 video -c:4,5 8
   celeriac multi stopwait w1 w2 --pidfile=run/%n.pid
 
-NODES are names, or their number. Other options go to each worker, or after a colon to the
+WORKERS are names, or their number. Other options go to each worker, or after a colon to the
 selected ones. The files default to /var/run/celery/%n.pid and /var/log/celery/%n%I.log.
 """
 
@@ -71,7 +71,7 @@ class _MultiCommand(OverridableCommand):
 
 
 @click.command(cls=_MultiCommand, epilog=_EPILOG)
-@click.argument("words", nargs=-1, type=click.UNPROCESSED, metavar="ACTION NODES [WORKER OPTIONS]")
+@click.argument("words", nargs=-1, type=click.UNPROCESSED, metavar="ACTION WORKERS [WORKER OPTIONS]")
 @click.pass_context
 def multi(ctx: click.Context, /, words: tuple[str, ...]) -> int:
     """Start and stop several workers in the background."""
@@ -89,35 +89,35 @@ def multi(ctx: click.Context, /, words: tuple[str, ...]) -> int:
     if action in _PRINTING:
         return _describe(cluster, action, rest)
     if action == "start":
-        nodes = _nodes_of(rest)
+        workers = _workers_of(rest)
         cluster.say("> Starting nodes...")
-        return cluster.start(nodes)
+        return cluster.start(workers)
 
     signum = Signals.SIGKILL if action == "kill" else _pop_signal(rest)
-    nodes = _nodes_of(rest)
+    workers = _workers_of(rest)
     if action == "restart":
-        cluster.restart(nodes, signum)
+        cluster.restart(workers, signum)
     else:
         cluster.say("> Stopping nodes...")
-        cluster.stop(nodes, signum, waits=action not in ("stop", "kill"))
+        cluster.stop(workers, signum, waits=action not in ("stop", "kill"))
     return 0
 
 
-def _nodes_of(words: list[str]) -> Sequence[MultiNode]:
-    flags = [name for option in worker.params if getattr(option, "is_flag", False) for name in option.opts]
-    return parse_nodes(words, socket.gethostname(), flags)
+def _workers_of(words: list[str]) -> Sequence[MultiWorker]:
+    flags = [name for option in worker_command.params if getattr(option, "is_flag", False) for name in option.opts]
+    return parse_workers(words, socket.gethostname(), flags)
 
 
 def _describe(cluster: _Cluster, action: str, words: list[str]) -> int:
     """Carry out an action that only prints, and return the exit code."""
-    # `subject` is the NAME of ``get`` or the TEMPLATE of ``expand``. ``names`` expands "%p", which is the node's name.
+    # `subject` is the NAME of ``get`` or the TEMPLATE of ``expand``. ``names`` expands "%p", which is the worker's name.
     subject = words.pop(0) if action in ("get", "expand") and words else ""
-    nodes = _nodes_of(words)
+    workers = _workers_of(words)
     if action in ("names", "expand"):
-        return _print(file_name_of(subject or "%p", node.name, 0) for node in nodes)
+        return _print(file_name_of(subject or "%p", worker.name, 0) for worker in workers)
     if action == "get":
-        nodes = [node for node in nodes if subject in (node.name, node.name.partition("@")[0])]
-    return _print(shlex.join(cluster.command_of(node)) for node in nodes)
+        workers = [worker for worker in workers if subject in (worker.name, worker.name.partition("@")[0])]
+    return _print(shlex.join(cluster.command_of(worker)) for worker in workers)
 
 
 def _print(lines: Iterable[str]) -> int:
@@ -138,7 +138,7 @@ def _pop_signal(words: list[str]) -> int:
 
 
 class _Cluster:
-    """The actions on the nodes."""
+    """The actions on the workers."""
 
     def __init__(self, ctx: click.Context, words: Sequence[str]) -> None:
         invocation: Invocation = ctx.obj
@@ -152,34 +152,34 @@ class _Cluster:
         if not self._is_quiet:
             click.echo(text)
 
-    def command_of(self, node: MultiNode) -> list[str]:
-        return [*self._program, *node.arguments]
+    def command_of(self, worker: MultiWorker) -> list[str]:
+        return [*self._program, *worker.arguments]
 
-    def start(self, nodes: Sequence[MultiNode]) -> int:
-        """Start the nodes side by side, and return the exit code."""
+    def start(self, workers: Sequence[MultiWorker]) -> int:
+        """Start the workers side by side, and return the exit code."""
         starting: list[tuple[str, subprocess.Popen[bytes]]] = []
-        for node in nodes:
-            if pid := running_pid(node.pidfile):
-                self.say(f"\t> {node.name}: OK (already running as {pid})")
+        for worker in workers:
+            if pid := running_pid(worker.pidfile):
+                self.say(f"\t> {worker.name}: OK (already running as {pid})")
                 continue
-            _make_directories(node)
+            _make_directories(worker)
             if self._is_verbose:
-                self.say(shlex.join(self.command_of(node)))
-            starting.append((node.name, subprocess.Popen(self.command_of(node))))
+                self.say(shlex.join(self.command_of(worker)))
+            starting.append((worker.name, subprocess.Popen(self.command_of(worker))))
         for name, process in starting:
             self.say(f"\t> {name}: {'FAILED' if process.wait() else 'OK'}")
         return EXIT_FAILED if any(process.returncode for _, process in starting) else 0
 
-    def restart(self, nodes: Sequence[MultiNode], signum: int) -> None:
-        """Stop and start one node after the other."""
-        for node in nodes:
-            self.stop([node], signum, waits=True)
-            if self.start([node]):
-                raise CommandError(f"{node.name} did not start again.", "Later nodes were left running.")
+    def restart(self, workers: Sequence[MultiWorker], signum: int) -> None:
+        """Stop and start one worker after the other."""
+        for worker in workers:
+            self.stop([worker], signum, waits=True)
+            if self.start([worker]):
+                raise CommandError(f"{worker.name} did not start again.", "Later workers were left running.")
 
-    def stop(self, nodes: Sequence[MultiNode], signum: int, *, waits: bool) -> None:
-        """Signal the nodes, and optionally wait for them. Their grace period bounds the wait."""
-        pids = {node.name: running_pid(node.pidfile) for node in nodes}
+    def stop(self, workers: Sequence[MultiWorker], signum: int, *, waits: bool) -> None:
+        """Signal the workers, and optionally wait for them. Their grace period bounds the wait."""
+        pids = {worker.name: running_pid(worker.pidfile) for worker in workers}
         for name, pid in pids.items():
             if not pid:
                 self.say(f"> {name}: DOWN")
@@ -191,7 +191,7 @@ class _Cluster:
                 hint = "Run this as the user of the worker."
                 raise CommandError(f"{name} (process {pid}): {exc.strerror}.", hint, EXIT_NO_PERMISSION) from exc
 
-        # All nodes have their signal before the first wait, so that they shut down at the same time.
+        # All workers have their signal before the first wait, so that they shut down at the same time.
         for name, pid in pids.items():
             if waits and pid:
                 while is_running(pid):
@@ -199,11 +199,11 @@ class _Cluster:
                 self.say(f"\t> {name}: OK")
 
 
-def _make_directories(node: MultiNode) -> None:
-    """Create the missing directories of a node's pid file and log file, owned by its user."""
-    for folder in (Path(node.pidfile).parent, Path(node.logfile).parent):
+def _make_directories(worker: MultiWorker) -> None:
+    """Create the missing directories of a worker's pid file and log file, owned by its user."""
+    for folder in (Path(worker.pidfile).parent, Path(worker.logfile).parent):
         if not folder.is_dir():
-            owner = user_and_group(node.user, node.group)
+            owner = user_and_group(worker.user, worker.group)
             try:
                 missing = [path for path in (folder, *folder.parents) if not path.exists()]
                 folder.mkdir(parents=True)

@@ -1,8 +1,8 @@
-"""Parsing of the arguments of ``celeriac multi`` into one command line for each node.
+"""Parsing of the arguments of ``celeriac multi`` into one command line for each worker.
 
-A *node* here is a whole worker. The arguments name the nodes, as in ``w1 w2``, or give their number. An option applies
-to all nodes, unless a colon selects some by name or by position: ``3 -c 2 -Q:1-2 video`` describes three workers with a
-concurrency of 2, of which the first two consume the queue ``video``.
+The arguments name the workers, as in ``w1 w2``, or give their number. An option applies to all workers, unless a colon
+selects some by name or by position: ``3 -c 2 -Q:1-2 video`` describes three workers with a concurrency of 2, of which
+the first two consume the queue ``video``.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from celeriac.cli.node_name import node_name
 
 _PIDFILE = "/var/run/celery/%n.pid"
 _LOGFILE = "/var/log/celery/%n%I.log"
-_NODES_MAX = 1000
+_WORKERS_MAX = 1000
 
 _ALIASES = {"-n": "--hostname", "-p": "--pidfile", "-f": "--logfile", "-A": "--app", "-b": "--broker"}
 _GLOBAL = ("--app", "--broker", "--result-backend", "--config", "--workdir", "--loader", "--skip-checks")
 _NAMING = ("--hostname", "--prefix", "--suffix", "--append", "--range-prefix")
-"""Celery's options for the names of the nodes. They are not passed on to the workers."""
+"""Celery's options for the names of the workers. They are not passed on to the workers."""
 
 
 class _Option(NamedTuple):
@@ -31,7 +31,7 @@ class _Option(NamedTuple):
     value: str | None
     """None for a flag."""
     targets: str
-    """The text after the colon, which selects nodes. Empty for all of them."""
+    """The text after the colon, which selects workers. Empty for all of them."""
 
     def words(self) -> list[str]:
         if self.value is None:
@@ -39,7 +39,7 @@ class _Option(NamedTuple):
         return [f"{self.name}={self.value}"] if self.name.startswith("--") else [self.name, self.value]
 
 
-class MultiNode(NamedTuple):
+class MultiWorker(NamedTuple):
     """One worker of ``multi``."""
 
     name: str
@@ -51,35 +51,35 @@ class MultiNode(NamedTuple):
     group: str | None
 
 
-def parse_nodes(words: Sequence[str], host: str, flags: Collection[str]) -> list[MultiNode]:
-    """Return the nodes that the arguments describe.
+def parse_workers(words: Sequence[str], host: str, flags: Collection[str]) -> list[MultiWorker]:
+    """Return the workers that the arguments describe.
 
     Args:
-        words: Node names or their number, options, and after ``--`` settings.
+        words: Worker names or their number, options, and after ``--`` settings.
         host: The name of this machine.
         flags: The options that take no value.
 
     Raises:
-        CommandError: No node is named, or an option selects a node that does not exist.
+        CommandError: No worker is named, or an option selects a worker that does not exist.
     """
     end = words.index("--") if "--" in words else len(words)
     names, options = _split(words[:end], flags)
     shared = {option.name: option.value for option in options if not option.targets}
 
-    if len(names) == 1 and names[0].isdecimal() and int(names[0]) <= _NODES_MAX:
+    if len(names) == 1 and names[0].isdecimal() and int(names[0]) <= _WORKERS_MAX:
         names = [f"{shared.get('--range-prefix') or 'celery'}{number + 1}" for number in range(int(names[0]))]
     if not names:
-        raise CommandError("No nodes are named.", "Give names or a number: `multi start w1 w2`.", EXIT_USAGE)
+        raise CommandError("No workers are named.", "Give names or a number: `multi start w1 w2`.", EXIT_USAGE)
 
     own_host = shared.get("--hostname") or f"{host}{shared.get('--suffix') or ''}"
-    nodes: list[MultiNode] = []
+    workers: list[MultiWorker] = []
     for name in names:
         full_name = name if "@" in name else f"{shared.get('--prefix') or ''}{name}@{own_host}"
-        # The last of a repeated option counts, so a node's own options follow the shared ones.
+        # The last of a repeated option counts, so a worker's own options follow the shared ones.
         own = [option for option in options if not option.targets]
         own += [option for option in options if option.targets and name in _select(option, names)]
-        nodes.append(_node(node_name(full_name, host), own, words[end:]))
-    return nodes
+        workers.append(_worker(node_name(full_name, host), own, words[end:]))
+    return workers
 
 
 def _split(words: Sequence[str], flags: Collection[str]) -> tuple[list[str], list[_Option]]:
@@ -92,7 +92,7 @@ def _split(words: Sequence[str], flags: Collection[str]) -> tuple[list[str], lis
             names.append(word)
             continue
 
-        # An option is written as "-c 4", "-Ofair" or "--queues=mail". With nodes, it is "-c:1-3 4" or "--queues:w1=mail".
+        # An option is written as "-c 4", "-Ofair" or "--queues=mail". With workers, it is "-c:1-3 4" or "--queues:w1=mail".
         value: str | None = None
         if not word.startswith("--") and word[2:3] not in ("", ":"):  # as in -Ofair
             value = word[2:]
@@ -120,13 +120,13 @@ def _select(option: _Option, names: Sequence[str]) -> list[str]:
 
         if not found:
             hint = f"Use positions from 1 to {len(names)}, or these names: {', '.join(names)}."
-            raise CommandError(f"{option.name}:{option.targets}: there is no node {target!r}.", hint, EXIT_USAGE)
+            raise CommandError(f"{option.name}:{option.targets}: there is no worker {target!r}.", hint, EXIT_USAGE)
         selected += found
     return selected
 
 
-def _node(name: str, options: Sequence[_Option], settings: Sequence[str]) -> MultiNode:
-    """Build one node from the options that apply to it. `settings` are the words from ``--`` on."""
+def _worker(name: str, options: Sequence[_Option], settings: Sequence[str]) -> MultiWorker:
+    """Build one worker from the options that apply to it. `settings` are the words from ``--`` on."""
     values = {option.name: option.value for option in options}
     workdir = Path(values.get("--workdir") or "").expanduser()
     pidfile, logfile = (
@@ -143,11 +143,11 @@ def _node(name: str, options: Sequence[_Option], settings: Sequence[str]) -> Mul
         elif option.name in _GLOBAL:
             before += option.words()
         elif option.name not in (*_NAMING, "--pidfile", "--logfile"):
-            # In any other option, the placeholders %n, %h, %d and %p are replaced with parts of the node's name.
+            # In any other option, the placeholders %n, %h, %d and %p are replaced with parts of the worker's name.
             after += [re.sub("%[nhdp]", lambda code: file_name_of(code[0], name, 0), word) for word in option.words()]
 
     own = ["worker", "--detach", "-n", name, f"--pidfile={pidfile}", f"--logfile={logfile}"]
-    return MultiNode(
+    return MultiWorker(
         name=name,
         arguments=[*before, *own, *after, *settings],
         pidfile=file_name_of(pidfile, name, 0),

@@ -236,10 +236,9 @@ def worker(invocation: Invocation, /, options: WorkerOptions) -> DeferredRun:
 def _load_app(pool: object, invocation: Invocation) -> Celeriac:
     """Load the app. If this process is going to run the tasks, first leave a launcher behind as its parent.
 
-    With the solo, threads and green pools, tasks run in the main process, so a task can crash it. The *launcher* is a
-    parent process that starts the main process again after such a crash. The process that the user started becomes the
-    launcher, and only its forked child returns from `fork_launcher`. The launcher must not contain the app, so it is
-    forked only while the app has not been imported.
+    With the solo, threads and green pools, tasks run in the main process, so a task can crash it. The launcher then
+    starts it again. The process that the user started becomes the launcher, and only its forked child returns from
+    `fork_launcher`. The launcher must not contain the app, so it is forked only while the app has not been imported.
 
     `pool` is the list of pools that the command line names, with the default pool first, or None if no launcher is
     needed.
