@@ -59,7 +59,7 @@ def test_show_get_and_expand_print_without_starting(capsys: pytest.CaptureFixtur
 
 
 @pytest.mark.parametrize(
-    ("line", "said"), [("start", "No nodes"), ("strat a", "`start`"), ("show a -c:2 1", "no node '2'")]
+    ("line", "said"), [("start", "No workers"), ("strat a", "`start`"), ("show a -c:2 1", "no worker '2'")]
 )
 def test_a_mistake_is_named(line: str, said: str, capsys: pytest.CaptureFixture[str]):
     assert main(["multi", *line.split()]) == 2

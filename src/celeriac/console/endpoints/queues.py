@@ -60,7 +60,10 @@ def stats(cluster: Cluster, queue: Name | None = None) -> dict[str, Any]:
 def activity(cluster: Cluster, queue: Name, period: Period = "5m") -> dict[str, Any]:
     """Return the points of a queue's chart."""
     report = cluster.operations.activity.report(period, queue=queue)
-    return {"step_s": report.step_s, "points": [{"at": each.at, "waiting": each.waiting} for each in report.points]}
+    return {
+        "interval_s": report.interval_s,
+        "points": [{"at": each.at, "waiting": each.waiting} for each in report.points],
+    }
 
 
 @query("queues/counts")
