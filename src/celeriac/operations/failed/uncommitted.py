@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
 from celeriac._core.execution.chords import ChordPosition, chord_position, skipped_positions
-from celeriac._core.model.errors import BackendError, DecodeError, ImproperlyConfigured
+from celeriac._core.model.errors import AccessDenied, BackendError, DecodeError, ImproperlyConfigured
 from celeriac._core.model.message import CountLimits, DeadLetter, Message
 from celeriac._core.model.states import FAILURE, READY_STATES
 from celeriac._core.runtime.backoff import Backoff
@@ -81,11 +81,13 @@ def _claimed(connections: Connections) -> Iterator[Message]:
     broker = connections.broker()
     if broker.admin is None or not broker.facts.admin_sees_all:
         return
-    # Counting up to 1 is enough to find the queues that have a claimed message.
-    for depth in broker.admin.depth_up_to((), CountLimits(claimed=1)):
-        if depth.claimed or depth.is_estimate:
-            for view in broker.admin.peek(depth.queue, _CLAIMED_MAX, "claimed"):
-                yield view.message
+
+    with suppress(AccessDenied):  # a user who may not read every queue can still list what is kept, without the wait
+        # Counting up to 1 is enough to find the queues that have a claimed message.
+        for depth in broker.admin.depth_up_to((), CountLimits(claimed=1)):
+            if depth.claimed or depth.is_estimate:
+                for view in broker.admin.peek(depth.queue, _CLAIMED_MAX, "claimed"):
+                    yield view.message
 
 
 def _failed_among(connections: Connections, claimed: Sequence[Message], *, reads_results: bool) -> list[Message]:
