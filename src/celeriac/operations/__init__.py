@@ -17,8 +17,16 @@ as an example. Users import the types of arguments and results from this module.
 - `gateway/` has what the HTTP gateway keeps in the stores.
 
 The modules beside them are shared. `connections.py` opens the servers, `messages.py` describes a message,
-`task_state.py` decides the state of a task, and `state_words.py` has the word for each state. `bulk.py` divides an action on many tasks into steps, and `unfinished.py`
-remembers those that were stopped halfway.
+`task_state.py` decides the state of a task, and `state_words.py` has the word for each state. `bulk.py` divides an
+action on many tasks into pages, and `unfinished.py` remembers those that were stopped halfway.
+
+Several of these packages, the command line and the console use the following terms:
+
+- A *bulk action* changes all tasks of a selection. It does so in pages of bounded size, and its cursor is all that one
+  page passes to the next.
+- A *timeline* shows what a task has done, as rows in the order of time.
+- A *tab* is the part of the list of tasks that has one state, such as ``waiting`` or ``failed``.
+- A stored call is *stranded* if the present release cannot run it, for example because its task was renamed.
 """
 
 from __future__ import annotations
@@ -40,9 +48,8 @@ from celeriac.operations.bulk import BulkAction, BulkReport
 from celeriac.operations.connections import Connections
 from celeriac.operations.deployment.release import ReleaseOperations, ReleaseReport, StrandedCalls
 from celeriac.operations.deployment.servers import SchemaChange, ServerOperations
-from celeriac.operations.failed.dead_letters import DeadLetterOperations
 from celeriac.operations.failed.failures import FailureList, FailureOperations, FailureSummary
-from celeriac.operations.failed.selection import DeadLetterFilter, DeadTask, FailureFilter
+from celeriac.operations.failed.selection import DeadTask, FailureFilter
 from celeriac.operations.messages import TaskMessage
 from celeriac.operations.monitoring.activity import ActivityOperations, ActivityPoint, ActivityReport, TaskTotals
 from celeriac.operations.monitoring.health import HealthOperations, HealthWarning
@@ -85,7 +92,6 @@ __all__ = [
     "BulkAction",
     "BulkReport",
     "CurrentRun",
-    "DeadLetterFilter",
     "DeadTask",
     "FailedStep",
     "Failure",
@@ -189,11 +195,9 @@ class Operations:
         self.durable = DurableOperations(connections, self.tasks)
         """The retry of a failed durable task from a step."""
         self.failures = FailureOperations(connections, self.tasks)
-        """The tasks that have failed and can be retried."""
+        """The tasks that can be retried: failures, dead letters and parked tasks."""
         self.timelines = TimelineOperations(connections, self.tasks, canvases, self.workers, self.failures)
         """What a task has done over all its runs, what it waits for, and why it has failed."""
-        self.dead_letters = DeadLetterOperations(connections, self.tasks)
-        """The tasks that workers have given up or do not know."""
         self.task_list = TaskList(connections, self.queues, self.workers, self.failures)
         """The tasks in every state under one search, as the console lists them."""
 

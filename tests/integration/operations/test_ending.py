@@ -21,7 +21,7 @@ ACTIONS = {
     "delete": lambda operations, task_id: operations.queues.deleting(QUEUE, task_id).run(),
     "purge": lambda operations, _: operations.queues.purge(QUEUE),
     "revoke": lambda operations, task_id: operations.tasks.revoke(task_id),
-    "drop": lambda operations, task_id: operations.dead_letters.drop(task_id),
+    "drop": lambda operations, task_id: operations.failures.delete(task_id).count,
 }
 ENDINGS = [
     *((action, wait) for action in ("delete", "purge", "revoke") for wait in ("countdown", "retry")),
@@ -63,11 +63,11 @@ def end(app, action, wait):
 
 
 @each_ending
-@pytest.mark.parametrize("place", ["first", "last"])
-def test_its_chain_ends(app, action, wait, place):
+@pytest.mark.parametrize("position", ["first", "last"])
+def test_its_chain_ends(app, action, wait, position):
     call = waiting_call(app, wait)
     other = app.tasks["plain"].si("chain", 1)
-    result = (call | other if place == "first" else other | call).delay()
+    result = (call | other if position == "first" else other | call).delay()
     end(app, action, wait)
     eventually(lambda: result.state == "REVOKED")
 

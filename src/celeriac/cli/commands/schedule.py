@@ -1,7 +1,7 @@
 """List and change periodic tasks.
 
-An *entry* is one periodic task with its schedule. It is defined in the app's code, in the store, or in the code with
-changes in the store, which `EntryInfo.source` calls ``edited``. `EntryInfo.entry` is None if the entry is invalid.
+Each periodic task is defined in the app's code, in the store, or in the code with changes in the store, which
+`EntryInfo.source` calls ``edited``. `EntryInfo.entry` is None if its definition is invalid.
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ _TIME_FORMAT = "%a %Y-%m-%d %H:%M:%S %Z"
 
 
 def _solar(text: str) -> solar:
-    event, *place = text.split(",")
-    if len(place) != 2:
+    event, *coordinates = text.split(",")
+    if len(coordinates) != 2:
         raise ValueError(f"{text!r} is not EVENT,LATITUDE,LONGITUDE")
-    latitude, longitude = place
+    latitude, longitude = coordinates
     return solar(event, float(latitude), float(longitude))
 
 

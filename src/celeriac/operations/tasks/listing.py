@@ -1,8 +1,8 @@
 """The tasks in every state under one search: `app.operations.task_list`.
 
 No store has a table of all tasks. Waiting ones are in the broker, running ones on the workers, and finished ones in the
-history or among the failures. Each of these is a *tab* of the list. Durable tasks that wait are in the list of workflows. A tab is read
-through the operations of its subject, so a search selects the same tasks here as in a command.
+history or among the failures. Durable tasks that wait are in the list of workflows. Each tab is therefore read through
+the operations of its subject, so a search selects the same tasks here as in a command.
 
 Arguments have no index, so a page reads a bounded number of tasks, and has a cursor if it has not reached the end.
 """
@@ -30,11 +30,9 @@ from celeriac.operations.bulk import decode_cursor, encode_cursor
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed.failures import FailureOperations
 from celeriac.operations.failed.selection import (
-    DeadLetterFilter,
     DeadTask,
     FailureFilter,
     LetterQuery,
-    ParkedFilter,
     describe_letter,
 )
 from celeriac.operations.messages import TaskMessage, describe_message, listing_limit
@@ -147,7 +145,7 @@ class ValueCounts(Struct, frozen=True, kw_only=True):
 
 
 class _QueuePosition(Struct, frozen=True, order=True, array_like=True):
-    """A place among the waiting tasks. Long queues come last, so that they cannot hide the tasks of the others."""
+    """A position among the waiting tasks. Long queues come last, so that they cannot hide the tasks of the others."""
 
     is_long: bool
     queue: str
@@ -384,9 +382,9 @@ class TaskList:
         return [replace(row, state=states.get(row.id, row.state)) for row in rows]
 
     def _parked(self, selection: TaskFilter) -> TaskPage:
-        return self._dead_letters(ParkedFilter(task=selection.task, queue=selection.queue, search=selection.search))
+        return self._dead_letters(replace(_failure_filter(selection), parked=True))
 
-    def _dead_letters(self, wanted: DeadLetterFilter) -> TaskPage:
+    def _dead_letters(self, wanted: FailureFilter) -> TaskPage:
         """Search the newest dead letters and parked messages."""
         query = LetterQuery(self._connections, wanted)
         letters = self._connections.admin().dead(wanted.queue, EXAMINED_MAX)

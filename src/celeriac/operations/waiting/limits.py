@@ -1,8 +1,8 @@
 """The cluster-wide limits: `app.operations.limits`.
 
-A limit with `by` applies separately to each *key*, which is a value of that argument, such as one tenant. The state
-store knows a key by its *digest*, and records the use of each limit or key in a *bucket*. An *override* is a rate or a
-concurrency that an operator has set in place of the one in the code.
+A limit with `by` applies separately to each key. The state store knows a key only by its digest, and records the use of
+each limit or key in a bucket. It also has the overrides, with which an operator replaces the rate or the concurrency in
+the code.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ class LimitOperations:
     def reset(self, name: str, *, key: object = None) -> bool:
         """Undo `set` for one key or, without `key`, what was set for all keys. Return whether anything changed.
 
-        It also ends two kinds of wait: a *hold*, with which a task has closed the limit for a time, and the wait after
+        It also ends two kinds of wait: a cooldown, with which a task has closed the limit for a time, and the wait after
         a start whose cost has counted as many starts. For a limit with `by`, these end only for the given `key`.
         """
         limit = self._declared(name).limit
