@@ -40,4 +40,4 @@ def test_lists_are_those_from_which_celery_takes_in_its_order():
     keys = RedisKeys()
     for _, *lists, _ in vectors.load("redis-brpop-order.redis.json")["decoded"]["brpop"]:
         queues = lists[:3]
-        assert lists == [keys.list_of(queue, step) for step in keys.steps for queue in queues]
+        assert lists == [keys.list_of(queue, level) for level in keys.levels for queue in queues]

@@ -65,7 +65,7 @@ Failover and the server's clock
 
 A failed server of a cluster often still looks alive. Every adapter with several servers therefore follows one rule: it
 leaves a server that does not serve, even if that server is reachable (ADR 62). The rule is implemented in
-`sql/hosts.py`, `redis/client/nodes.py` and `amqp/client/cluster.py`. A Redis primary that is cut off from the majority
+`sql/hosts.py`, `redis/client/servers.py` and `amqp/client/cluster.py`. A Redis primary that is cut off from the majority
 goes on serving for some seconds, and `redis/client/replicas.py` keeps it from handing out tasks and confirming writes.
 
 The clocks of machines differ, so the server's clock decides what is due. `_core/model/times/server_clock.py` holds the offset

@@ -23,7 +23,7 @@ with a *marker*, which Celery ignores and server-side scripts can read without p
 A message without a marker, such as one from Celery, gets one when it is requeued. On Redis, two more members can
 appear:
 
-- ``"celeriac_place": <number>`` ends a requeued envelope. Only the scripts read it.
+- ``"celeriac_order": <number>`` ends a requeued envelope. Only the scripts read it.
 - ``"celeriac_lane": "<entry>"`` follows the marker of a message that waits in a lane, which is a part of a queue
   (`celeriac._core.model.ports.lanes`). The *entry* names the lane and says whether it is ordered; ``lanes.lua``
   describes its format.

@@ -27,7 +27,7 @@ Position = tuple[int, float, int]
 
 class _CheckedPosition(NamedTuple):
     part: Annotated[int, msgspec.Meta(ge=-1, le=1)]
-    place: float
+    due_at_or_rank: float
     key: Index
 
 

@@ -34,8 +34,8 @@ COMPLETED_CHORD_TTL_S = 6 * 3600.0
 task may run again.
 """
 REOPENED_CHORD_TTL_S = 30 * 24 * 3600.0
-"""How long a chord waits for its retried tasks once its hold has ended: as long as a new chord."""
-RESUMABLE_LOG_ID = "\nholds"
+"""How long a chord waits for its retried tasks once it has reopened: as long as a new chord."""
+RESUMABLE_LOG_ID = "\nresumable"
 """The id of the log of holds, which is stored in the table of chords as if it were a chord."""
 DROPS_MAX = 100
 """The most older chords that one new hold deletes, so that no transaction becomes long after a limit is lowered."""
@@ -50,24 +50,24 @@ class ChordOutcome(Enum):
     COMPLETE = auto()
     """This task completes the chord."""
     RESUMABLE = auto()
-    """This task completes the chord, which is held because it has a failure that can be retried."""
+    """This task completes the chord, which becomes resumable because it has a failure that can be retried."""
     REPEAT_RESUMABLE = auto()
-    """An earlier run of this task has completed the chord and begun its hold. The store answers as it did then."""
+    """An earlier run of this task has completed the chord and made it resumable. The store answers as it did then."""
 
 
 def is_full(size: int | None, counted: int) -> bool:
-    """Return whether a chord lacks no result. `size` includes added tasks and a hold, and is None until it is registered."""
+    """Return whether a chord lacks no result. `size` includes added tasks and 1 if it is resumable, and is None until it is registered."""
     return size is not None and counted >= size
 
 
 def chord_outcome(size: int | None, counted: int, *, keep_s: float, has_become_resumable: bool) -> ChordOutcome:
-    """Decide what a header result means for a chord that no task has completed, or that is held.
+    """Decide what a header result means for a chord that no task has completed, or that is resumable.
 
     Args:
         size: As for `is_full`.
         counted: The number of results, with this one.
         keep_s: The longest `keep_s` of the chord's failures, or 0. It matters only if the chord `is_full`.
-        has_become_resumable: Whether this task was counted before, and the chord is held in its name.
+        has_become_resumable: Whether this task was counted before, and the chord is resumable in its name.
     """
     if is_full(size, counted):
         return ChordOutcome.RESUMABLE if keep_s else ChordOutcome.COMPLETE
@@ -77,7 +77,7 @@ def chord_outcome(size: int | None, counted: int, *, keep_s: float, has_become_r
 
 
 def reopens(failures: ChordFailures) -> bool:
-    """Return whether withdrawing `failures.failed_ids` ends a hold, so that the chord can complete again."""
+    """Return whether withdrawing `failures.failed_ids` reopens the chord, so that it can complete again."""
     return failures.has_failed and len(failures.failed_ids) == failures.total
 
 
@@ -99,9 +99,9 @@ def resumable_ttl_s(keep_s: float) -> float:
 
 
 def next_offsets(part: HeaderResult, entries: Iterable[bytes], last_offset: int) -> tuple[int, int]:
-    """Return the offset of a new hold in the log, and the offset up to which older entries are displaced."""
+    """Return the offset of a new entry in the log, and the offset up to which older entries are displaced."""
     limits = part.limits or FailureLimits()
-    # A hold counts as at least `bytes_max / count_max` bytes, rounded up. At most `count_max` holds then fit into
+    # A chord counts as at least `bytes_max / count_max` bytes, rounded up. At most `count_max` chords then fit into
     # `bytes_max`, so the limit on bytes also enforces the one on the count.
     offset = last_offset + max(sum(map(len, entries)), -(-limits.bytes_max // limits.count_max))
     return offset, max(0, offset - limits.bytes_max)

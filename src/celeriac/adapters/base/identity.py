@@ -365,7 +365,7 @@ def _find(records: Sequence[BrokerRecord], identity: str) -> BrokerRecord | None
 
 
 def _with_record(records: Sequence[BrokerRecord], record: BrokerRecord) -> list[BrokerRecord]:
-    """Return the registry with a record in the first place, instead of any other of its identity."""
+    """Return the registry with a record at its front, instead of any other of its identity."""
     return [record, *(other for other in records if other.identity != record.identity)]
 
 

@@ -117,9 +117,9 @@ def _store_result(store: Callable[[bytes], object], result: _Result) -> None:
 
 def task_ids_of(tree: Any) -> list[str]:
     """Return the task ids in a saved group, ``[[id, parent], members]``. For a single task, the members are None."""
-    node, members = tree
+    ids, members = tree
     if members is None:
-        task_id, *_ = node
+        task_id, *_ = ids
         return [task_id]
     return [task_id for member in members for task_id in task_ids_of(member)]
 

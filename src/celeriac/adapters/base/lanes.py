@@ -64,6 +64,6 @@ def check_lane_names(names: Iterable[str]) -> None:
 
 
 def is_retry_in_lane(settled: Message, follow_up: Message) -> bool:
-    """Return whether a follow-up inherits the place of an acknowledged message in its ordered lane."""
+    """Return whether a follow-up inherits the position of an acknowledged message in its ordered lane."""
     is_same = (settled.id, settled.queue, settled.lane) == (follow_up.id, follow_up.queue, follow_up.lane)
     return is_same and settled.ordered and follow_up.ordered and bool(settled.lane)

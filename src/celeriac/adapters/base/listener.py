@@ -5,7 +5,7 @@ thread, so nothing is read while no thread waits. `ResultMailbox` serves single 
 for a long-lived wait for many records.
 
 A task may wait for a result, and its time limit can raise an exception at any instruction. The bookkeeping therefore
-runs inside the *shield* (`celeriac._core.model.runs.shield`), which defers that exception. `shields.mine` is the guard
+runs inside the *shield* (`celeriac._core.model.runs.shield`), which defers that exception. `shields.mine` is the shield
 of the calling thread: `enter` and `leave` enclose a protected section, and `opened` lifts the protection for one call.
 """
 
@@ -121,7 +121,7 @@ class ResultMailbox(Generic[E]):
         self._has_waiters = False
         """Whether a thread may be waiting for the reader."""
 
-        self._holds: dict[str, int] = {}
+        self._waiter_counts: dict[str, int] = {}
         """By id, the number of waits and watches that want it."""
         self._waits: dict[str, int] = {}
         """By id, the number of one-off waits among those."""
@@ -131,7 +131,7 @@ class ResultMailbox(Generic[E]):
         self._orphans: deque[tuple[WatchState, set[str]]] = deque()
         """Watches that were garbage collected without being closed."""
 
-        self.listener = self._make_listener(self._holds, self._dispatch)
+        self.listener = self._make_listener(self._waiter_counts, self._dispatch)
         self._listener = self.listener
 
     # ---------------------------------------------------------------- lifecycle
@@ -173,7 +173,7 @@ class ResultMailbox(Generic[E]):
             with self.lock:
                 for task_id in wanted:
                     self._waits[task_id] = self._waits.get(task_id, 0) + 1
-                self._hold(wanted)
+                self._want(wanted)
                 number = self._listener.subscribe(wanted, len(wanted) > 1)
             try:
                 return self.until(partial(self._ready_records, wanted, number, final), deadline)
@@ -226,20 +226,20 @@ class ResultMailbox(Generic[E]):
                 self._arrived.pop(task_id, None)
         self._release(ids)
 
-    def _hold(self, ids: Iterable[str]) -> None:
-        holds = self._holds
+    def _want(self, ids: Iterable[str]) -> None:
+        counts = self._waiter_counts
         for task_id in ids:
-            holds[task_id] = holds.get(task_id, 0) + 1
+            counts[task_id] = counts.get(task_id, 0) + 1
 
     def _release(self, ids: Iterable[str]) -> None:
         """Release these ids, and unsubscribe from those that no other waiter wants."""
-        holds = self._holds
+        counts = self._waiter_counts
         gone = []
         for task_id in ids:
-            count = holds.get(task_id, 0) - 1
+            count = counts.get(task_id, 0) - 1
             if count > 0:
-                holds[task_id] = count
-            elif holds.pop(task_id, None) is not None:
+                counts[task_id] = count
+            elif counts.pop(task_id, None) is not None:
                 gone.append(task_id)
         if gone:
             self._listener.unsubscribe(gone)
@@ -359,7 +359,7 @@ class ResultMailbox(Generic[E]):
         # `add` has scheduled a lookup for each id. `subscribe` looks them up itself, so empty that schedule.
         while wanted.has_unseen():
             wanted.unseen()
-        self._hold(ids)
+        self._want(ids)
         self._listener.subscribe(ids, False)
         if wanted.has_updates():  # reported immediately, and the waiter may already be asleep
             self._wake_waiters()

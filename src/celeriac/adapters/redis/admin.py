@@ -2,7 +2,7 @@
 
 The messages of a queue are in several keys (`celeriac.adapters.redis.keys`), which counts and listings have to combine:
 
-- The queue has one list for each *priority step*, which is a range of priorities. New delayed messages are pushed to
+- The queue has one list for each *priority level*, which is a range of priorities. New delayed messages are pushed to
   these lists too, and only reading a message shows that it is not due yet.
 - A worker that finds a delayed message in a list moves it to the queue's *due set*, a sorted set by due time.
 - Messages with a lane or the priority "high" wait in the queue's lanes.
@@ -134,9 +134,9 @@ class RedisAdmin(BrokerAdmin):
             return []
 
         keys = self._keys
-        steps = self._keys.steps
+        levels = self._keys.levels
         counted = self._run(
-            [script("depth").command([keys.own_prefix, keys.prefix], [name, keys.sep, *steps]) for name in names]
+            [script("depth").command([keys.own_prefix, keys.prefix], [name, keys.sep, *levels]) for name in names]
         )
 
         claims = self._claims().counts
@@ -194,7 +194,7 @@ class RedisAdmin(BrokerAdmin):
         """Delete the ready and delayed messages of a queue and return their number."""
         keys = self._keys
         names = [keys.due(queue), *keys.lanes(queue), *keys.lists_of(queue), *keys.turns(queue), keys.high(queue)]
-        return int(self._shared.eval_write(script("purge"), names, [len(keys.steps), queue]))
+        return int(self._shared.eval_write(script("purge"), names, [len(keys.levels), queue]))
 
     def revive(
         self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
@@ -301,7 +301,7 @@ class RedisAdmin(BrokerAdmin):
     def _ready(self, queue: str, limit: int) -> list[PeekedMessage]:
         """Return the next `limit` ready messages.
 
-        Those with the priority "high" come first. Within any other priority step, delayed messages that are due come
+        Those with the priority "high" come first. Within any other level, delayed messages that are due come
         first, then the first message of each lane, and then the list. The other messages of the lanes come last.
         """
         keys = self._keys
@@ -319,9 +319,9 @@ class RedisAdmin(BrokerAdmin):
         listed = dict.fromkeys(self._lanes.listed(queue, limit))
         views += [_view(raw, queue, "ready") for raw in listed]
 
-        for step in keys.steps:
-            views += [_view(raw, queue, "ready") for at_step, raw, _ in due if at_step == step]
-            for entry, raw in self._lanes.in_turn(queue, str(step), limit - len(views)) if len(views) < limit else ():
+        for level in keys.levels:
+            views += [_view(raw, queue, "ready") for at_level, raw, _ in due if at_level == level]
+            for entry, raw in self._lanes.in_turn(queue, str(level), limit - len(views)) if len(views) < limit else ():
                 firsts.add(entry)
                 views.append(_view(raw, queue, "ready"))
 
@@ -329,7 +329,7 @@ class RedisAdmin(BrokerAdmin):
             # Messages leave a list at its right end, so it is read from there.
             while len(views) < limit:
                 size = min(max(limit - len(views), _PEEK_CHUNK_MIN), _PEEK_CHUNK_MAX)
-                raws = self._shared.call("LRANGE", keys.list_of(queue, step), last - size + 1, last)
+                raws = self._shared.call("LRANGE", keys.list_of(queue, level), last - size + 1, last)
                 for raw in filterfalse(is_placeholder, reversed(raws)):
                     view = _view(raw, queue, "ready")
                     if raw not in listed and (view.message.eta_at is None or view.message.eta_at <= now):
@@ -350,14 +350,14 @@ class RedisAdmin(BrokerAdmin):
         return int(self._shared.call("ZCOUNT", self._keys.due(queue), "-inf", f"{now:.6f}"))
 
     def _read_due_set(self, queue: str, first: int, limit: int) -> Iterable[tuple[int, bytes, float]]:
-        """Yield priority step, envelope and due time from the due set, in due order, starting at index `first`."""
+        """Yield level, envelope and due time from the due set, in due order, starting at index `first`."""
         key = self._keys.due(queue)
         for offset in range(first, first + limit, _PEEK_CHUNK_MAX):
             last = min(offset + _PEEK_CHUNK_MAX, first + limit) - 1
             response = self._shared.call("ZRANGE", key, offset, last, "WITHSCORES")
             for member, at in zip(response[::2], response[1::2], strict=True):
-                _, step, raw = member.split(b" ", 2)
-                yield int(step), raw, float(at)
+                _, level, raw = member.split(b" ", 2)
+                yield int(level), raw, float(at)
             if not response:
                 return
 

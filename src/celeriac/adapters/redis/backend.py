@@ -117,7 +117,7 @@ class RedisBackend(StateBackend):
                 self._layout.store_over_compressed(shared, [some[index] for index in unsure])
 
     def write_unless_ready(self, record: Record) -> None:
-        """Store a record in one atomic step, unless the task has a final state."""
+        """Store a record atomically, unless the task has a final state."""
         self._layout.store_unless(self._connection.shared, record, READY_STATES)
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:

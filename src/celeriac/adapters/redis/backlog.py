@@ -1,7 +1,7 @@
 """`Backlog` for Redis: the due set of a queue, then its lists, which also hold delayed messages, and its lanes.
 
 A scan reads the *parts* of a queue in that order. The *due set* is a sorted set of delayed messages by due time. There
-is one list for each *priority step*, a range of priorities, and a variable named ``step`` holds that number. The
+is one list for each *priority level*, a range of priorities, and a variable named ``level`` holds that number. The
 *front* of a list is its right end, where workers take messages. A message in a lane is stored under an *entry*, a
 string with its lane and its position there (`celeriac.adapters.redis.lanes`). The class `_Entry` is more general, and
 stands for a message that was read from any part.
@@ -76,11 +76,11 @@ _lanes_cursor = re.compile(r"lanes,((?:[0-9a-f]{2}){0,300})").fullmatch
 
 
 class _Cursor(NamedTuple):
-    """A position in the due set or in a list. The meaning of `place` and `last` depends on which of them it is."""
+    """A position in the due set or in a list. The meaning of `position` and `last` depends on which of them it is."""
 
     part: Index = 0
     """0 for the due set, else the number of the list."""
-    place: float = 0
+    position: float = 0
     """In the due set, the due time of the last message read. In a list, the number of messages up to that one."""
     last: Index = 0
     """In the due set, the sequence number of the last message read. In a list, its checksum, or 0 for none.
@@ -101,7 +101,7 @@ class _Entry(NamedTuple):
     """The element of the list, the member of the due set, or the entry in the lanes."""
     raw: bytes
     """The envelope, which is the message in its stored JSON form."""
-    step: int
+    level: int
     view: ScannedMessage
 
     def is_task_in(self, state: WaitingState | None) -> bool:
@@ -141,9 +141,9 @@ class RedisBacklog(Backlog):
             return ScanPage(self._apply(queue, start, len(entries), chosen, change), after)
 
         # The cursor is in a list. After too many slow removals, change nothing, and start a rotation at its front.
-        if chosen and start.place > DEEP_FROM:
+        if chosen and start.position > DEEP_FROM:
             length = self._shared.call("LLEN", self._list(queue, start))
-            if length - start.place > DEEP_FROM:
+            if length - start.position > DEEP_FROM:
                 start = start._replace(deep=start.deep + len(chosen))
             if start.deep > _DEEP_REMOVALS_MAX:
                 return ScanPage([], encode_cursor(*_Cursor(start.part, to_rotate=2 * length)))
@@ -158,10 +158,10 @@ class RedisBacklog(Backlog):
         elif chosen:
             # The cursor advances past the kept messages only if all chosen ones were changed. A message that the script
             # did not find was either claimed or has moved too far, and reading the same range again tells which.
-            # Messages that were made ready are now at the front of the list, so the place grows by their number.
+            # Messages that were made ready are now at the front of the list, so the position grows by their number.
             if kept and has_all:
-                start = start._replace(place=start.place + len(kept), last=_checksum(kept[-1].raw))
-            after = encode_cursor(*start._replace(place=start.place + len(changed) * change.makes_ready))
+                start = start._replace(position=start.position + len(kept), last=_checksum(kept[-1].raw))
+            after = encode_cursor(*start._replace(position=start.position + len(changed) * change.makes_ready))
         return ScanPage(changed, after)
 
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
@@ -207,8 +207,8 @@ class RedisBacklog(Backlog):
         lists = self._keys.lists_of(queue)
         lengths = self._run([("LLEN", key) for key in lists])
         for part, (key, length) in enumerate(zip(lists, lengths, strict=True), 1):
-            for place in self._search(key, "list", range(length)[-_NEWEST_SEARCHED:], text):
-                yield _Cursor(part, max(0, place - _SLACK))
+            for position in self._search(key, "list", range(length)[-_NEWEST_SEARCHED:], text):
+                yield _Cursor(part, max(0, position - _SLACK))
 
     def _search_due_set(self, queue: str, text: bytes) -> Iterator[_Cursor]:
         key = self._keys.due(queue)
@@ -216,9 +216,9 @@ class RedisBacklog(Backlog):
         for score, digits in self._search(key, "due", range(due_count, size)[:DELAYED_SEARCH_MAX], text):
             yield _Cursor(0, float(score), max(0, int(digits, 16) - 1))
 
-    def _search(self, key: str, kind: str, places: range, text: bytes) -> Iterator[Any]:
+    def _search(self, key: str, kind: str, indexes: range, text: bytes) -> Iterator[Any]:
         """Yield the matches of ``find_text.lua``. Each chunk is a request, so that the server serves others in between."""
-        for first in places[::_TEXT_CHUNK]:
+        for first in indexes[::_TEXT_CHUNK]:
             match = self._shared.eval(script("find_text"), [key], [kind, first, first + _TEXT_CHUNK - 1, text])
             if match is not None:
                 yield match
@@ -282,22 +282,22 @@ class RedisBacklog(Backlog):
             found += [view for view in views if view.state == "ready"][-1:]
 
         if has_lanes:
-            stored = [each for step in self._keys.lane_levels for each in self._lanes.in_turn(queue, step, 1)]
+            stored = [each for level in self._keys.lane_levels for each in self._lanes.in_turn(queue, level, 1)]
             found += [each.view for each in _lane_entries(queue, stored, now)]
         return found
 
     def next_tasks(self, queues: Sequence[str], limit: int) -> set[str]:
         """Return the names of the tasks that come next in these queues."""
         keys = self._keys
-        places = {
+        keys_by_queue = {
             queue: (keys.due(queue), keys.lanes(queue).entries, keys.lanes(queue).ready, *keys.lists_of(queue))
             for queue in queues
         }
-        filled = list(compress(places, self._run([("EXISTS", *each) for each in places.values()])))
+        filled = list(compress(keys_by_queue, self._run([("EXISTS", *each) for each in keys_by_queue.values()])))
         texts: set[bytes] = set()
         for queue in filled:  # one request each, so that the server serves others in between
-            sizes = limit_per_queue(limit, len(filled)), LOOK_BYTES_MAX, len(keys.steps)
-            names = [*places[queue], *keys.turns(queue)]
+            sizes = limit_per_queue(limit, len(filled)), LOOK_BYTES_MAX, len(keys.levels)
+            names = [*keys_by_queue[queue], *keys.turns(queue)]
             texts.update(self._shared.eval(script("next_tasks"), names, [*sizes, *keys.lane_levels]))
         return set(map(_task_name, texts))
 
@@ -308,7 +308,7 @@ class RedisBacklog(Backlog):
         index that such a message has now is the number of messages that have arrived after it.
         """
         keys = self._keys
-        marks = cast("list[bytes]", mark) or [b""] * len(keys.steps)
+        marks = cast("list[bytes]", mark) or [b""] * len(keys.levels)
         waiting, in_lanes, *lists = self._shared.eval(
             script("measure"),
             [keys.due(queue), *keys.lists_of(queue)],
@@ -328,7 +328,7 @@ class RedisBacklog(Backlog):
         return check_replies(self._shared.run(commands)) if commands else []
 
     def _list(self, queue: str, cursor: _Cursor) -> str:
-        return self._keys.list_of(queue, self._keys.steps[cursor.part - 1])
+        return self._keys.list_of(queue, self._keys.levels[cursor.part - 1])
 
     def _read_lanes(
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int
@@ -342,7 +342,7 @@ class RedisBacklog(Backlog):
 
     def _next_part(self, queue: str, part: int) -> str | None:
         """Return the cursor at the beginning of the part after this one, or None."""
-        if part < len(self._keys.steps):
+        if part < len(self._keys.levels):
             return encode_cursor(*_Cursor(part + 1))
         return "lanes," if self._shared.call("EXISTS", self._keys.lanes(queue).ready) else None
 
@@ -351,18 +351,18 @@ class RedisBacklog(Backlog):
     ) -> tuple[_Cursor, list[_Entry], str | None]:
         """Return the present position of `cursor`, the entries that follow it in one key, and the next cursor."""
         now = self._shared.server_time()
-        steps = len(self._keys.steps)
-        start = decode_cursor(cursor, _Cursor) if cursor else _Cursor(place=now if state == "delayed" else 0)
+        levels = len(self._keys.levels)
+        start = decode_cursor(cursor, _Cursor) if cursor else _Cursor(position=now if state == "delayed" else 0)
 
         entries: list[_Entry] = []
         is_last = True
         if not start.part:
-            arguments: list[Argument] = [repr(start.place), f"{start.last:x}", limit]
+            arguments: list[Argument] = [repr(start.position), f"{start.last:x}", limit]
             entries = _due_entries(
                 queue, self._shared.eval(script("read_due"), [self._keys.due(queue)], arguments), now
             )
             is_last = len(entries) < limit or (state == "ready" and entries[-1].view.state == "delayed")
-        elif start.part <= steps:
+        elif start.part <= levels:
             start, raws, is_last = self._read_list(self._list(queue, start), start, limit)
             entries = self._list_entries(queue, start, raws, now)
 
@@ -373,23 +373,23 @@ class RedisBacklog(Backlog):
     def _read_list(self, key: str, start: _Cursor, limit: int) -> tuple[_Cursor, list[bytes], bool]:
         """Return the present position of `start`, the messages after it, and whether they are the last.
 
-        Places count from the front, where workers take messages, so the last message read may have moved forward. Its
-        checksum is the *anchor*. The window from `near` to `far` starts around the old place, and moves towards the
-        front until it contains the anchor. Without an anchor, reading starts at the old place.
+        Positions count from the front, where workers take messages, so the last message read may have moved forward. Its
+        checksum is the *anchor*. The window from `near` to `far` starts around the old position, and moves towards the
+        front until it contains the anchor. Without an anchor, reading starts at the old position.
         """
-        place = int(min(max(start.place, 0), 2**40))
+        position = int(min(max(start.position, 0), 2**40))
         anchor = 0 if start.to_rotate else start.last
-        near, far = (max(0, place - _SLACK), place + limit + _SLACK) if anchor else (place, place + limit)
+        near, far = (max(0, position - _SLACK), position + limit + _SLACK) if anchor else (position, position + limit)
 
         while True:
             raws: list[bytes] = self._shared.call("LRANGE", key, -far, -near - 1)[::-1]
             # The nearest to the old position, because another program may have pushed equal messages.
-            found = sorted(range(len(raws)), key=lambda index: abs(near + index + 1 - place)) if anchor else ()
+            found = sorted(range(len(raws)), key=lambda index: abs(near + index + 1 - position)) if anchor else ()
             skip = next((index + 1 for index in found if _checksum(raws[index]) == anchor), 0)
 
             if skip or not anchor or not near:  # if it is not found up to the front, workers have got past it
                 is_last = len(raws) < far - near and len(raws) <= skip + limit
-                start = start._replace(place=near + skip, last=start.last if skip or start.to_rotate else 0)
+                start = start._replace(position=near + skip, last=start.last if skip or start.to_rotate else 0)
                 return start, raws[skip : skip + limit], is_last
 
             if not raws:
@@ -398,11 +398,11 @@ class RedisBacklog(Backlog):
             near = max(0, near - _SEARCH_CHUNK)
 
     def _list_entries(self, queue: str, start: _Cursor, raws: Sequence[bytes], now: float) -> list[_Entry]:
-        step = self._keys.steps[start.part - 1]
+        level = self._keys.levels[start.part - 1]
         entries = []
-        for number, raw in enumerate(raws, int(start.place) + 1):
+        for number, raw in enumerate(raws, int(start.position) + 1):
             cursor = f"{start.part},{number},{_checksum(raw)},{start.deep}"
-            entries.append(_Entry(raw, raw, step, _view(raw, queue, None, now, cursor, is_in_list=True)))
+            entries.append(_Entry(raw, raw, level, _view(raw, queue, None, now, cursor, is_in_list=True)))
         return entries
 
     def _apply(
@@ -424,9 +424,9 @@ class RedisBacklog(Backlog):
             source = keys.due(queue)
             bounds = _IN_DUE_SET
         else:
-            place = int(start.place)
+            position = int(start.position)
             source = self._list(queue, start)
-            bounds = (max(0, place - _SEARCH_CHUNK), place + count + _SLACK)
+            bounds = (max(0, position - _SEARCH_CHUNK), position + count + _SLACK)
 
         arguments: list[Argument] = [*bounds, int(change.makes_ready), queue, int(change.moves_to_list)]
         for entry, new in chosen:
@@ -436,9 +436,9 @@ class RedisBacklog(Backlog):
             old = decode_envelope(entry.raw, queue)
             raw = encode_envelope(replace(new, eta_at=now) if change.makes_ready else new, tag=secrets.token_hex(16))
             raw = with_counters(raw, old.attempts, old.crashes, old.history)
-            raw = with_entry(raw, new, keys.steps) if has_entry(new) else raw
-            step = entry.step if entry.step in keys.steps else keys.steps[0]
-            arguments += (entry.stored, raw, new.queue, keys.list_of(new.queue, step), step)
+            raw = with_entry(raw, new, keys.levels) if has_entry(new) else raw
+            level = entry.level if entry.level in keys.levels else keys.levels[0]
+            arguments += (entry.stored, raw, new.queue, keys.list_of(new.queue, level), level)
 
         for target in {new.queue for _, new in chosen if new != "delete"} - {queue}:
             keys.check(target)
@@ -499,22 +499,22 @@ def _view(
 
 def _lane_entries(queue: str, stored: Sequence[Stored], now: float) -> list[_Entry]:
     return [
-        _Entry(entry, raw, _list_step(entry), _view(raw, queue, None, now, f"lanes,{entry.hex()}"))
+        _Entry(entry, raw, _entry_level(entry), _view(raw, queue, None, now, f"lanes,{entry.hex()}"))
         for entry, raw in stored
     ]
 
 
-def _list_step(entry: bytes) -> int:
-    """Return the step of the list to which the message of an entry goes if it leaves its lane."""
-    # In b"acme f3 0000000000000000", the step is the 3, which is followed by a space and 16 digits.
-    step = entry[-18:-17].decode()
-    return 0 if step == HIGH_LEVEL else int(step)
+def _entry_level(entry: bytes) -> int:
+    """Return the level of the list to which the message of an entry goes if it leaves its lane."""
+    # In b"acme f3 0000000000000000", the level is the 3, which is followed by a space and 16 digits.
+    level = entry[-18:-17].decode()
+    return 0 if level == HIGH_LEVEL else int(level)
 
 
 def _due_entries(queue: str, reply: Sequence[bytes], now: float) -> list[_Entry]:
     entries: list[_Entry] = []
     for member, score in zip(reply[::2], reply[1::2], strict=True):
-        number, step, raw = member.split(b" ", 2)
+        number, level, raw = member.split(b" ", 2)
         cursor = encode_cursor(0, float(score), int(number, 16))
-        entries.append(_Entry(member, raw, int(step), _view(raw, queue, float(score), now, cursor)))
+        entries.append(_Entry(member, raw, int(level), _view(raw, queue, float(score), now, cursor)))
     return entries

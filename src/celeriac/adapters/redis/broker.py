@@ -7,7 +7,7 @@ lists, one for each range of priorities, and each message is a JSON envelope (`c
 `RedisBroker` implements the methods of `Broker` by combining other modules:
 
 - `publish` pushes the envelopes onto their lists (`celeriac.adapters.redis.publish`).
-- `take` and `settle` run a *step*: one Lua script that atomically settles finished messages and claims new ones
+- `take` and `settle` run a *request*: one Lua script that atomically settles finished messages and claims new ones
   (`celeriac.adapters.redis.claims`). With many queues, a *survey* first finds those that are not empty
   (`celeriac.adapters.redis.survey`).
 - While the queues are empty, a *listener* waits on connections of its own, which claim a message as soon as it arrives
@@ -16,9 +16,9 @@ lists, one for each range of priorities, and each message is a JSON envelope (`c
 - `sweep` requeues the messages of dead workers. One process at a time, the *janitor*, does that for all
   (`celeriac.adapters.redis.sweep`).
 
-Apart from the listener's connections, a broker has three for this work. The *shared* connection carries steps and
+Apart from the listener's connections, a broker has three for this work. The *shared* connection carries settlements, claims and
 ordinary publishes. The *bulk* connection carries large publishes, and the *maintenance* connection carries lease
-renewals and sweeps, so that neither delays a step.
+renewals and sweeps, so that neither delays a claim.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ class RedisBroker(Broker):
         shared = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
         # The thread that renews the lease also sweeps, so no reply may be awaited long enough for the lease to expire.
         bounded = replace(address, timeout_s=min(SETTLE_S, address.timeout_s))
-        # Background traffic uses the maintenance connection, so that it never delays a step.
+        # Background traffic uses the maintenance connection, so that it never delays a claim.
         maintenance = SharedRedisConnection(bounded, "celeriac-maintenance")
         self._bulk = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
 
@@ -189,7 +189,7 @@ class RedisBroker(Broker):
             durability="process",
             shared=True,
             ordered=True,
-            priorities=len(keys.steps),
+            priorities=len(keys.levels),
             delays=True,
             batch_is_atomic=True,
             # A commit is atomic if the results are on this server, or if the option ``result_backend`` is None, so that
@@ -321,7 +321,7 @@ class RedisBroker(Broker):
         if active is not None:
             active.repeat_wakeups()
 
-        if not got and self._claims.owner.held:
+        if not got and self._claims.owner.unacked:
             # An owner with an expired lease gets nothing until a sweep has reclaimed its messages.
             self._janitor.sweep_if_due()
 
@@ -332,7 +332,7 @@ class RedisBroker(Broker):
         return got
 
     def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
-        """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
+        """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic request."""
         if then_take is None:
             return self._claims.settle_and_claim(settlements, NO_DEMAND) if settlements else SettleResult()
 
@@ -346,10 +346,10 @@ class RedisBroker(Broker):
             raise
 
         if buffered:
-            # The step may have found the lease lost. The buffered messages were reclaimed then, and may be in its
+            # The request may have found the lease lost. The buffered messages were reclaimed then, and may be in its
             # reply.
-            held = self._claims.owner.held
-            buffered = [one for one in buffered if one.receipt.key in held]
+            unacked = self._claims.owner.unacked
+            buffered = [one for one in buffered if one.receipt.key in unacked]
 
         self.wakeups.note_demand(then_take.limit - len(buffered) - len(settled.deliveries))
         return SettleResult(settled.stale, (*buffered, *settled.deliveries)) if buffered else settled
@@ -362,7 +362,7 @@ class RedisBroker(Broker):
         notice = None if listener is None else listener.idle_notice()
 
         claims_from_many = len(queues) > FEW_QUEUES and limit > 0
-        # A fixed order is exact only if each step examines all queues.
+        # A fixed order is exact only if each claim examines all queues.
         uses_survey = claims_from_many and not is_partial and not self._queue_order.is_fixed
         if uses_survey:
             now = time.time()

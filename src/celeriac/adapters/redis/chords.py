@@ -191,27 +191,28 @@ class RedisChordStore(ChordStore):
 
     def _read_open(self, group_id: str) -> StoredChord | None:
         base = self._layout.group_key(group_id)
-        results_key, extra_key, size_key, counted_key, claim_key, _, failures_key, *_ = self._keys(base)
+        results_key, extra_key, size_key, counted_key, dispatch_key, _, failures_key, *_ = self._keys(base)
         reads: list[Command] = [
-            ("MGET", size_key, extra_key, claim_key, f"{failures_key}-keep"),
+            ("MGET", size_key, extra_key, dispatch_key, f"{failures_key}-keep"),
             ("SMEMBERS", counted_key),
             ("SMEMBERS", base + _ADDED),
             ("HGETALL", failures_key),
         ]
-        (size, extra, claim, keep_s), members, added, fields = run_repeatable(self._connection.shared, reads)
-        if size is None or claim == b"done":
+        (size, extra, dispatch, keep_s), members, added, fields = run_repeatable(self._connection.shared, reads)
+        if size is None or dispatch == b"done":
             return None
 
         failures = dict(zip(fields[::2], fields[1::2], strict=True))
-        # In a held chord, this further field of the hash names the member that has completed the chord.
-        holder = failures.pop(b"completed_by", None)
-        # `extra` counts the tasks in `added`, one for a hold, and the tasks that Celery has added without their ids.
-        unnamed = int(extra or 0) - len(added) - (holder is not None)
+        # In a resumable chord, this further field of the hash names the member that has completed the chord.
+        completed_by = failures.pop(b"completed_by", None)
+        # `extra` counts the tasks in `added`, one if it is resumable, and the tasks that Celery has added without their
+        # ids.
+        unnamed = int(extra or 0) - len(added) - (completed_by is not None)
         return StoredChord(
             header=self._read_header(group_id, size_key, int(size) + unnamed),
             added_ids=sorted(task_id.decode() for task_id in added),
             results=self._read_results(group_id, results_key, members, failures, float(keep_s or KEEP_S_DEFAULT)),
-            completed_by=None if holder is None else holder.decode().rpartition(":")[0],
+            completed_by=None if completed_by is None else completed_by.decode().rpartition(":")[0],
         )
 
     def _read_header(self, group_id: str, expiring_key: str, size: int) -> ChordHeader:

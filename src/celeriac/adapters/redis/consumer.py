@@ -1,12 +1,12 @@
 """Waiting for messages without polling, using one blocked connection per list.
 
 A queue consists of several Redis lists, one for each range of priorities. The number that selects a list is its
-*priority step*, and every variable named ``step`` holds such a number. The *step script* (``settle_and_claim.lua``) is unrelated to
+*priority level*, and every variable named ``level`` holds such a number. ``settle_and_claim.lua``* (``settle_and_claim.lua``) is unrelated to
 it: that script claims messages, and `RedisClaims.settle_and_claim` runs it. It claims them in the name of the lease *owner*, an
 identity that the process replaces with a new one if it loses its lease.
 
 To begin a *wait*, a connection sends two commands in one write. The first is a BLMOVE, which blocks until the list has
-a message, and moves that message into the connection's *inbox*, another list. The second is the step script, which
+a message, and moves that message into the connection's *inbox*, another list. The second is ``settle_and_claim.lua``, which
 claims the inbox along with other ready messages. The reply that wakes a node therefore already contains the claimed
 message. A connection is *armed* while these two replies are outstanding.
 
@@ -78,20 +78,20 @@ wakeups request no poll, and are answered only when the caller next asks `needs_
 would make a request for each message."""
 _MAY_UNBLOCK = Unblocking.ALLOWED  # a global is found faster than a member of an enum
 _REPLIES = 2
-"""A wait has the reply of its BLMOVE and that of the step script."""
+"""A wait has the reply of its BLMOVE and that of ``settle_and_claim.lua``."""
 
 
 class _ListWaiter:
     """One list and the connection that blocks on it."""
 
-    def __init__(self, address: RedisAddress, slot: int, step: int, queue: str) -> None:
+    def __init__(self, address: RedisAddress, slot: int, level: int, queue: str) -> None:
         self.conn = RedisConnection(address, "celeriac-blocking")
         self.slot = slot
         """The number under which the server records this connection's last claim. It is not a slot of a pool."""
-        self.inbox = Inbox(step, queue)
+        self.inbox = Inbox(level, queue)
 
         self.is_armed = False
-        """Whether a BLMOVE and the step script have been sent, and their replies are outstanding."""
+        """Whether a BLMOVE and ``settle_and_claim.lua`` have been sent, and their replies are outstanding."""
         self.owner: RedisLeaseOwner | None = None
         """The lease owner in whose name the latest wait claims. It is outdated if the lease has been lost since."""
         self.queues: Sequence[str] = ()
@@ -156,17 +156,17 @@ class RedisQueueListener:
 
         # The first list of every queue comes first, then the second list of every queue, and so on. The first
         # `blocking_max` lists get a blocked connection, and the others are polled.
-        lists = [(step, queue) for step in keys.steps for queue in self._queues]
+        lists = [(level, queue) for level in keys.levels for queue in self._queues]
         if claims.unblocking is Unblocking.REFUSED:
             blocking_max = 0
         self._waiters = {
-            at: _ListWaiter(shared.address, claims.new_slot(), step, queue)
-            for at, (step, queue) in enumerate(lists[:blocking_max])
+            at: _ListWaiter(shared.address, claims.new_slot(), level, queue)
+            for at, (level, queue) in enumerate(lists[:blocking_max])
         }
 
         self._blocked_queues = self._queues[:blocking_max]
         """The queues that have a blocked connection. In the order of `lists`, these are the first `blocking_max`."""
-        polled = {keys.list_of(queue, step): queue for step, queue in lists[blocking_max:]}
+        polled = {keys.list_of(queue, level): queue for level, queue in lists[blocking_max:]}
         self._wakeup = RedisWakeupSubscriber(shared, keys, polled, self._queues)
 
         self._poll = new_poller()
@@ -331,10 +331,10 @@ class RedisQueueListener:
         waiter.queues = queues
         waiter.number = claims.new_number()
 
-        step, queue = waiter.inbox
+        level, queue = waiter.inbox
         keys = self._keys
         demand = ClaimDemand(queues, self._limit, waiter.inbox)
-        wait = ("BLMOVE", keys.list_of(queue, step), keys.inbox(owner.name, step, queue), "RIGHT", "LEFT", _BLOCK_S)
+        wait = ("BLMOVE", keys.list_of(queue, level), keys.inbox(owner.name, level, queue), "RIGHT", "LEFT", _BLOCK_S)
 
         waiter.replies = []
         waiter.is_unconfirmed = True
@@ -357,12 +357,12 @@ class RedisQueueListener:
             self._poll.register(conn.fileno(), READABLE)
 
         owner = claims.owner
-        step, queue = waiter.inbox
+        level, queue = waiter.inbox
         replies = conn.run(
             (
                 ("SCRIPT", "LOAD", claims.scripts.settle_and_claim.text),
                 ("SCRIPT", "LOAD", script("run_at_maxmemory").text),
-                self._keys.even_when_full("HSET", self._keys.owner(owner.name), f"inbox:{step}:{queue}", 1),
+                self._keys.even_when_full("HSET", self._keys.owner(owner.name), f"inbox:{level}:{queue}", 1),
             ),
             claims.settle_timeout_s,
         )
@@ -478,8 +478,8 @@ class RedisQueueListener:
         # With `AWAIT_WAKEUPS` in place of the time, the BLMOVE has fetched a message that waits for a limit. The script
         # has put it back and asked the producers to send wakeups for this list, so listen for those.
         if list(answer.due) == [POLL_LATER, AWAIT_WAKEUPS]:
-            step, queue = waiter.inbox
-            self._wakeup.watch(self._keys.list_of(queue, step), queue)
+            level, queue = waiter.inbox
+            self._wakeup.watch(self._keys.list_of(queue, level), queue)
 
         got = self._claims.register_claims(owner, waiter.queues, answer)
         self._order.end_turns(got)

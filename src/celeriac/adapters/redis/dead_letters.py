@@ -196,7 +196,7 @@ def read_letters(
 
 def parse_dead_letter(text: bytes, buried_at: float) -> DeadLetter:
     """Decode a stored dead letter."""
-    # The envelope follows a line of JSON: [queue, priority step, task id, task, reason, parked, deliveries, crashes].
+    # The envelope follows a line of JSON: [queue, level, task id, task, reason, parked, deliveries, crashes].
     head, _, raw = text.partition(b"\n")
     try:
         queue, _, _, _, reason, parked, _, crashes = _decode_header(head.decode("utf-8", "replace"))

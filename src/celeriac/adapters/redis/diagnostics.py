@@ -70,7 +70,7 @@ def build_notices(facts: Mapping[str, str], address: RedisAddress, has_tasks: bo
         )
     if facts.get("cluster_enabled") == "1":
         notices.append(
-            f"all keys of this app begin with {address.prefix} and so are on one node of the cluster: it carries the "
+            f"all keys of this app begin with {address.prefix} and so are on one server of the cluster: it carries the "
             "whole load of the app; give each app its own global_keyprefix to spread the load"
         )
     return notices

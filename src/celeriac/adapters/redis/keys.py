@@ -2,7 +2,7 @@
 
 Celery's keys hold the data that either kind of worker may handle. Celeriac's own keys hold everything else. They begin
 with ``celeriac:1:``, where 1 is the layout version, and Celery ignores them. An owner is a lease owner: one open
-broker. A ``step`` in a name is a *priority step*, the number that selects one of a queue's lists. An *envelope* is a
+broker. A ``level`` in a name is a *priority level*, the number that selects one of a queue's lists. An *envelope* is a
 message in its stored JSON form. A *claim key* is not a Redis key, but the number that an owner gives to a claim.
 
 - ``queues`` (set): every queue that Celeriac has published to or consumed from.
@@ -15,13 +15,13 @@ message in its stored JSON form. A *claim key* is not a Redis key, but the numbe
   - ``last_wait``: the number of the last request in which a blocked connection has received a message.
   - ``claim:<slot>``: the last claim of a connection. The *slot* numbers the owner's connections.
   - ``fence:<slot>``: the number up to which the requests of that connection are ignored if they arrive late.
-  - ``inbox:<step>:<queue>``: exists for each inbox.
+  - ``inbox:<level>:<queue>``: exists for each inbox.
   - ``running``: the keys of the running claims.
   - ``claimed_at``: the time of the last claim.
   - ``alternations``: how often a message of unknown age was compared with an ordered one.
 
-- ``inbox:<owner>:<step>:<queue>`` (list): messages that a blocked connection has received but not yet claimed.
-- ``due:<queue>`` (zset): ``<16 hex digits> <step> <envelope>`` -> due time. The digits keep ties in order.
+- ``inbox:<owner>:<level>:<queue>`` (list): messages that a blocked connection has received but not yet claimed.
+- ``due:<queue>`` (zset): ``<16 hex digits> <level> <envelope>`` -> due time. The digits keep ties in order.
 - ``next-due`` (zset): queue -> earliest due time in its ``due`` set.
 - ``dead-owners`` (zset): dead owner -> time until which its inboxes are still checked after its claims were returned.
 - ``timer:<queue>``: for two seconds, that time and the owner that wakes up for it (``timers.lua``).
@@ -59,7 +59,7 @@ from celeriac.adapters.redis.client.transport import Command
 DEFAULT_SEP = "\x06\x16"
 DEFAULT_LEVELS = (0, 3, 6, 9)
 HIGH_LEVEL = "+"
-"""The step of the priority "high" in lanes, which sorts before the digits of the others."""
+"""The level of the priority "high" in lanes, which sorts before the digits of the others."""
 BINDINGS_TTL_MS = 3_600_000
 """How long Celery keeps the bindings of an exchange that is no longer declared."""
 _OURS = "celeriac:1:"
@@ -77,7 +77,7 @@ class LaneKeys(NamedTuple):
 
     entries: str
     ready: str
-    held: str
+    locked: str
 
 
 class RedisKeys:
@@ -85,8 +85,8 @@ class RedisKeys:
 
     Args:
         prefix: Prepended to every key (``global_keyprefix``).
-        sep: The separator between a queue name and its priority step. All clients and workers must agree on it.
-        steps: The priority steps in ascending order. The first is delivered first.
+        sep: The separator between a queue name and its level. All clients and workers must agree on it.
+        levels: The levels in ascending order. The first is delivered first.
         unacked: The names of Celery's registry, its index and its mutex.
     """
 
@@ -94,14 +94,14 @@ class RedisKeys:
         self,
         prefix: str = "",
         sep: str = DEFAULT_SEP,
-        steps: Sequence[int] = DEFAULT_LEVELS,
+        levels: Sequence[int] = DEFAULT_LEVELS,
         unacked: tuple[str, str, str] = _UNACKED,
     ) -> None:
         self.prefix = prefix
         self.sep = sep
-        self.steps = tuple(steps)
-        self.lane_levels = (HIGH_LEVEL, *map(str, steps))
-        """The steps as they stand in the entries of lanes, in delivery order."""
+        self.levels = tuple(levels)
+        self.lane_levels = (HIGH_LEVEL, *map(str, levels))
+        """The levels as they stand in the entries of lanes, in delivery order."""
 
         self.unacked, self.unacked_index, self.unacked_mutex = (prefix + name for name in unacked)
 
@@ -122,13 +122,13 @@ class RedisKeys:
         self.binding_deadlines = prefix + "_kombu.binding_deadlines"
         """The expiry times of exchange bindings that are not permanent."""
 
-    def list_of(self, queue: str, step: int) -> str:
-        """Return the list key of a queue and priority step, such as ``mail`` for step 0 and ``mail<sep>3`` for step 3."""
-        return f"{self.prefix}{queue}{self.sep}{step}" if step else self.prefix + queue
+    def list_of(self, queue: str, level: int) -> str:
+        """Return the list key of a queue and level, such as ``mail`` for level 0 and ``mail<sep>3`` for level 3."""
+        return f"{self.prefix}{queue}{self.sep}{level}" if level else self.prefix + queue
 
     def lists_of(self, queue: str) -> tuple[str, ...]:
-        """Return the list keys of all priority steps, in delivery order."""
-        return tuple(self.list_of(queue, step) for step in self.steps)
+        """Return the list keys of all levels, in delivery order."""
+        return tuple(self.list_of(queue, level) for level in self.levels)
 
     def is_reserved(self, queue: str) -> bool:
         """Return whether this queue name collides with internal keys or with reply lists of remote control."""
@@ -171,9 +171,9 @@ class RedisKeys:
         """Return the key of a lease owner's state hash."""
         return f"{self.own_prefix}owner:{owner}"
 
-    def inbox(self, owner: str, step: int, queue: str) -> str:
+    def inbox(self, owner: str, level: int, queue: str) -> str:
         """Return the key of the list into which an owner's blocked connection moves messages."""
-        return f"{self.own_prefix}inbox:{owner}:{step}:{queue}"
+        return f"{self.own_prefix}inbox:{owner}:{level}:{queue}"
 
     def due(self, queue: str) -> str:
         """Return the key of the sorted set of a queue's delayed messages."""
@@ -183,12 +183,12 @@ class RedisKeys:
         """Return the keys that hold a queue's lanes."""
         own = self.own_prefix
         return LaneKeys(
-            entries=f"{own}lanes:{queue}", ready=f"{own}lanes-ready:{queue}", held=f"{own}lanes-held:{queue}"
+            entries=f"{own}lanes:{queue}", ready=f"{own}lanes-ready:{queue}", locked=f"{own}lanes-locked:{queue}"
         )
 
     def turns(self, queue: str) -> tuple[str, ...]:
-        """Return the keys of the sorted sets that say which lane of a queue is served next, one per priority step."""
-        return tuple(f"{self.own_prefix}turns:{step}:{queue}" for step in self.lane_levels)
+        """Return the keys of the sorted sets that say which lane of a queue is served next, one per level."""
+        return tuple(f"{self.own_prefix}turns:{level}:{queue}" for level in self.lane_levels)
 
     def paused_lanes(self, queue: str) -> str:
         """Return the key of the hash of a queue's paused lanes."""
@@ -207,9 +207,9 @@ class RedisKeys:
         return f"{self.own_prefix}sent:{client}"
 
 
-def claim_tag(owner: str, key: int | str, step: int, queue: str) -> str:
+def claim_tag(owner: str, key: int | str, level: int, queue: str) -> str:
     """Return the tag under which a claim is stored in Celery's registry, such as ``celeriac:<owner>:17:0:mail``."""
-    return f"celeriac:{owner}:{key}:{step}:{queue}"
+    return f"celeriac:{owner}:{key}:{level}:{queue}"
 
 
 def key_in_tag(tag: str) -> str:

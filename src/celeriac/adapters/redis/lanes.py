@@ -4,10 +4,10 @@ A lane holds the messages of one key or limit within a queue. *Fair* lanes are s
 delivers a message only when the previous one has ended.
 
 Each message in a lane has an *entry*, such as ``acme f3 00061a2b3c4d5e6f``. It consists of the lane, "f" for fair or
-"o" for ordered, the priority step (a range of priorities), and the message's position in the lane. The entry is written
+"o" for ordered, the level (a range of priorities), and the message's position in the lane. The entry is written
 into the *envelope*, the stored JSON form of the message. All entries of a queue are in one sorted set, in lexical
 order, so each lane is a range of that set. A hash maps the entries of ready messages to their envelopes. For each
-priority step, a further sorted set has the *turns*: the lanes whose first message is ready, in the order of service.
+level, a further sorted set has the *turns*: the lanes whose first message is ready, in the order of service.
 """
 
 from __future__ import annotations
@@ -63,22 +63,22 @@ def has_entry(message: Message) -> bool:
     return bool(message.lane) or message.priority == "high"
 
 
-def lane_level(priority: Priority, steps: Sequence[int]) -> str:
-    """Return the step of a priority as it stands in entries. Raises `BrokerRejected`."""
-    return HIGH_LEVEL if priority == "high" else str(list_level(priority, steps))
+def lane_level(priority: Priority, levels: Sequence[int]) -> str:
+    """Return the level of a priority as it stands in entries. Raises `BrokerRejected`."""
+    return HIGH_LEVEL if priority == "high" else str(list_level(priority, levels))
 
 
-def with_entry(envelope: bytes, message: Message, steps: Sequence[int]) -> bytes:
+def with_entry(envelope: bytes, message: Message, levels: Sequence[int]) -> bytes:
     """Return the envelope of a message that `has_entry` with that entry. Raises `BrokerRejected`.
 
-    The entry of a message in the fair lane "acme" with the step 3 is ``acme f3 0000000000000000``.
+    The entry of a message in the fair lane "acme" with the level 3 is ``acme f3 0000000000000000``.
     """
     if not message.lane:
         lane = b"%b f%b" % (NO_LANE_TEXT, HIGH_LEVEL.encode())
     elif message.ordered:
-        lane = b"%b o%d" % (lane_text(message.lane), steps[0])
+        lane = b"%b o%d" % (lane_text(message.lane), levels[0])
     else:
-        lane = b"%b f%b" % (lane_text(message.lane), lane_level(message.priority, steps).encode())
+        lane = b"%b f%b" % (lane_text(message.lane), lane_level(message.priority, levels).encode())
     return with_lane_entry(envelope, b"%b %016x" % (lane, 0))
 
 
@@ -193,7 +193,7 @@ class RedisLanes(Lanes):
         return self._fetch(queue, entries), entries[-1] if entries and len(entries) == limit else None
 
     def find_entry(self, queue: str, task_id: str) -> bytes | None:
-        """Return the entry of a ready task if it is in one of the longest lanes, near the place that its id suggests."""
+        """Return the entry of a ready task if it is in one of the longest lanes, near the position that its id suggests."""
         index = self._keys.lanes(queue).entries
         at = created_at(task_id)
         if at is None or self._shared.call("ZCARD", index) <= _CHUNK:
@@ -215,12 +215,12 @@ class RedisLanes(Lanes):
                     return entry
         return None
 
-    def in_turn(self, queue: str, step: str, limit: int) -> list[Stored]:
-        """Return the first message of each of the next `limit` lanes of a priority step."""
-        turns = self._shared.call("ZRANGE", self._keys.turns(queue)[self._keys.lane_levels.index(step)], 0, limit)
+    def in_turn(self, queue: str, level: str, limit: int) -> list[Stored]:
+        """Return the first message of each of the next `limit` lanes of a level."""
+        turns = self._shared.call("ZRANGE", self._keys.turns(queue)[self._keys.lane_levels.index(level)], 0, limit)
         index = self._keys.lanes(queue).entries
-        # A turn such as "acme f" and the step give the beginning of the lane's entries, "acme f3".
-        starts = [turn + step.encode() for turn in turns[:limit]]
+        # A turn such as "acme f" and the level give the beginning of the lane's entries, "acme f3".
+        starts = [turn + level.encode() for turn in turns[:limit]]
         return self._found(queue, [("ZRANGEBYLEX", index, b"[" + at, b"(%b!" % at, "LIMIT", 0, 1) for at in starts])
 
     def high(self, queue: str, limit: int) -> list[Stored]:

@@ -1,7 +1,7 @@
 """Requests and replies of the Lua scripts that settle, claim, renew and recover. Each call is one round trip.
 
-A *step* is one run of ``settle_and_claim.lua``, which settles finished messages and claims new ones. A field named ``step`` means
-something else: the *priority step*, which selects one of a queue's lists. Each claim has a *key*, a number that its
+A *request* is one run of ``settle_and_claim.lua``, which settles finished messages and claims new ones. A field named ``request`` means
+something else: the *priority level*, which selects one of a queue's lists. Each claim has a *key*, a number that its
 lease owner counts up, and is stored on the server under a *tag* that contains the owner and the key. An *envelope* is a
 message in its stored JSON form, and the *due set* of a queue holds its delayed messages. Positions count from 1, as in
 Lua. `celeriac.adapters.redis.claims` describes how lost replies are recovered.
@@ -53,17 +53,17 @@ class UnackedClaim(msgspec.Struct, frozen=True, gc=False):
 
     tag: str
     delivery: Delivery
-    step: int
-    place: int
-    """The server's time of the claim in microseconds, plus the message's position in it. Orders released messages."""
+    level: int
+    order: int
+    """The server's time of the claim in microseconds, plus the message's position in it. Orders requeued messages."""
     scored_at: float
     """The monotonic time at which the claim's score in ``unacked_index`` was last set. An old score looks abandoned."""
 
 
 class Inbox(NamedTuple):
-    """Identifies the list into which a blocked connection moves a message before the step claims it."""
+    """Identifies the list into which a blocked connection moves a message before the request claims it."""
 
-    step: int
+    level: int
     queue: str
 
 
@@ -75,29 +75,29 @@ class ScriptVerdict(msgspec.Struct, tag_field="kind", gc=False):
     queue: str
 
 
-class RequeueVerdict(ScriptVerdict, tag="release"):
-    """Return the message to its place with these counts, or to the due set if `after_s` is positive."""
+class RequeueVerdict(ScriptVerdict, tag="requeue"):
+    """Return the message to its position with these counts, or to the due set if `after_s` is positive."""
 
-    step: int
+    level: int
     after_s: float
     deliveries: int
     crashes: int
     history: int
-    place: int
+    order: int
     keeps_turn: bool
 
 
 class DelayVerdict(ScriptVerdict, tag="delay"):
     """Move a message that was claimed before its ETA to the due set, unchanged."""
 
-    step: int
+    level: int
     due_at: float
 
 
 class BuryVerdict(ScriptVerdict, tag="bury"):
     """Store the message as a dead letter or failure, or park it if `index` is None."""
 
-    step: int
+    level: int
     task_id: str
     task: str
     reason: str
@@ -127,7 +127,7 @@ class HighFollowUp(ScriptVerdict, tag="high_follow_up"):
 
 
 class SettleBatch:
-    """The settlements of one step, in the script's format. Positions in `tags` start at 1."""
+    """The settlements of one request, in the script's format. Positions in `tags` start at 1."""
 
     __slots__ = (
         "broadcasts",
@@ -163,14 +163,14 @@ class SettleBatch:
         self.queues: set[str] = set()
         """The queues of the follow-ups."""
         self.broadcasts: list[tuple[str, bytes]] = []
-        """Broadcasts to send after the step has completed; see `RedisExchanges`."""
+        """Broadcasts to send after the request has completed; see `RedisExchanges`."""
         self.replaceable: dict[str, int] = {}
         """The digests in `inspected`, as a set for the script."""
 
         self.unprocessed: Sequence[int | str] = ()
-        """The keys of the claims that were never handed to the caller, and that this step returns to their queues."""
+        """The keys of the claims that were never handed to the caller, and that this request returns to their queues."""
         self.delayed: Sequence[str] = ()
-        """The tags of the claims that this step moves to the due set."""
+        """The tags of the claims that this request moves to the due set."""
 
     def add_record(self, position: int, key: bytes, value: bytes, expires_ms: int) -> None:
         """Add a result record, unless its key is known to hold a SUCCESS."""
@@ -216,7 +216,7 @@ class SkippedChange(NamedTuple):
 class IdleNotice(NamedTuple):
     """Tells the server that a consumer is idle, so that the next wakeup for a lane of `queues` can go to its `channel`.
 
-    The server ignores the notice if the same step claims as many messages as were requested.
+    The server ignores the notice if the same request claims as many messages as were requested.
     """
 
     channel: str
@@ -224,7 +224,7 @@ class IdleNotice(NamedTuple):
 
 
 class ClaimDemand(NamedTuple):
-    """The queues from which a step claims, and the maximum number of messages."""
+    """The queues from which a request claims, and the maximum number of messages."""
 
     queues: Sequence[str]
     limit: int
@@ -237,14 +237,14 @@ NO_DEMAND = ClaimDemand((), 0)
 
 
 class SettleReply(NamedTuple):
-    """The decoded reply of the step script."""
+    """The decoded reply of ``settle_and_claim.lua``."""
 
     key_before: int
     """The claim key that precedes the key of the first envelope."""
     stale: Sequence[int]
     """The positions in `SettleBatch.tags` of the claims that were no longer held."""
     runs: Sequence[int]
-    """Flat triples of priority step, queue position and count, giving the origin of the envelopes."""
+    """Flat triples of level, queue position and count, giving the origin of the envelopes."""
     envelopes: Sequence[bytes]
     cancelled: Sequence[Sequence[bytes]]
     """The id and the time of each cancellation that one of the envelopes names."""
@@ -263,11 +263,11 @@ class SettleReply(NamedTuple):
 
 
 class LeaseScripts:
-    """The step, extend and recover scripts of one store, and builders for their commands.
+    """The settle-and-claim, extend and recover scripts of one store, and builders for their commands.
 
     Args:
         result_db: The database number of the results on the same server.
-        ordered_priority: The priority at which steps serve ordered lanes.
+        ordered_priority: The priority at which requests serve ordered lanes.
     """
 
     def __init__(
@@ -282,8 +282,8 @@ class LeaseScripts:
         names = {
             "PREFIX": _quoted(keys.prefix),
             "SEP": _quoted(keys.sep),
-            "STEPS": "{" + ", ".join(map(str, keys.steps)) + "}",
-            "ORDERED_STEP": _quoted(lane_level(ordered_priority, keys.steps)),
+            "LEVELS": "{" + ", ".join(map(str, keys.levels)) + "}",
+            "ORDERED_LEVEL": _quoted(lane_level(ordered_priority, keys.levels)),
             "UNACKED": _quoted(keys.unacked),
             "INDEX": _quoted(keys.unacked_index),
             "RESULT_DB": str(result_db),
@@ -300,7 +300,7 @@ class LeaseScripts:
     def settle_and_claim_command(
         self, owner: RedisLeaseOwner, batch: SettleBatch, demand: ClaimDemand, slot: int = 0, number: int = 0
     ) -> Command:
-        """Build the command for one step.
+        """Build the command for one request.
 
         `slot` numbers the connection: 0 for the one that settles, and higher for those that block. `number` must be
         unique to the request. If the reply is lost, `recover_command` finds the request by these two.
@@ -309,7 +309,7 @@ class LeaseScripts:
             (
                 owner.name,
                 owner.is_registered,
-                owner.is_registered and bool(owner.held),
+                owner.is_registered and bool(owner.unacked),
                 owner.lease_s,
                 slot,
                 number,
@@ -363,7 +363,7 @@ class RedisLeaseOwner:
         name: A random, unique name.
     """
 
-    __slots__ = ("held", "is_registered", "last_key", "last_wait", "lease_s", "name", "skipped_version")
+    __slots__ = ("is_registered", "last_key", "last_wait", "lease_s", "name", "skipped_version", "unacked")
 
     def __init__(self, name: str, last_key: int, lease_s: float) -> None:
         self.name = name
@@ -372,20 +372,20 @@ class RedisLeaseOwner:
         server loses its latest writes, or an old receipt could match a new claim.
         """
         self.last_wait = 0
-        """The `SettleReply.last_wait` of the latest step that has claimed messages without blocking."""
+        """The `SettleReply.last_wait` of the latest request that has claimed messages without blocking."""
         self.lease_s = lease_s
         self.is_registered = False
         """Whether the server has registered this owner. From then on, being unknown there means the lease is lost."""
-        self.held: dict[int | str, UnackedClaim] = {}
+        self.unacked: dict[int | str, UnackedClaim] = {}
         """The claims of this owner, by the key of their receipts."""
         self.skipped_version = 0
         """The version of the set of skipped lanes that the server has for this owner, or 0 if that is not known."""
 
 
 def parse_settle_reply(reply: Any) -> SettleReply:
-    """Decode a step reply other than `LOST`, and log the bad keys that it reports."""
+    """Decode a reply of ``settle_and_claim.lua`` other than `LOST`, and log the bad keys that it reports."""
     if not isinstance(reply, list) or len(reply) != len(SettleReply._fields):
-        raise StoreRejected(f"unexpected reply {reply!r} from the step script; is the server Redis-compatible?")
+        raise StoreRejected(f"unexpected reply {reply!r} from settle_and_claim.lua; is the server Redis-compatible?")
     *fields, (seconds, micros), bad_keys = reply
     if bad_keys:
         log_bad_keys(bad_keys)

@@ -55,7 +55,7 @@ class RedisLeases:
         asked: list[tuple[Receipt, UnackedClaim]] = []
         lost: list[Receipt] = []
         for receipt in receipts:
-            claim = owner.held.get(receipt.key)
+            claim = owner.unacked.get(receipt.key)
             if claim is None or claim.delivery.receipt != receipt:
                 lost.append(receipt)
             else:
@@ -98,7 +98,7 @@ class RedisLeases:
         for position in reply:  # the positions in `tags`, from 1, of the claims that are no longer held
             receipt, _ = asked[position - 1]
             lost.append(receipt)
-            owner.held.pop(receipt.key, None)
+            owner.unacked.pop(receipt.key, None)
         return lost
 
     def _ping_if_silent(self, now: float) -> None:
@@ -128,11 +128,11 @@ class RedisLeases:
 
 def _with_old_scores(owner: RedisLeaseOwner, now: float) -> dict[int | str, UnackedClaim]:
     """Return the claims whose score in Celery's index must be refreshed, by key."""
-    return {key: claim for key, claim in list(owner.held.items()) if now - claim.scored_at > _SCORE_S}
+    return {key: claim for key, claim in list(owner.unacked.items()) if now - claim.scored_at > _SCORE_S}
 
 
 def _note_scored(owner: RedisLeaseOwner, claims: Mapping[int | str, UnackedClaim], now: float) -> None:
     """Record that the scores of these claims were refreshed, unless another thread has settled them since."""
     for key, claim in claims.items():
-        if owner.held.get(key) is claim:
-            owner.held[key] = replace(claim, scored_at=now)
+        if owner.unacked.get(key) is claim:
+            owner.unacked[key] = replace(claim, scored_at=now)

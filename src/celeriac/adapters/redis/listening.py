@@ -176,10 +176,10 @@ class RedisWakeups(Wakeups):
         That is assumed only if connections block on all lists, and this process holds a single message, which has no
         lane. Settling a message with a lane could make the next one of that lane ready.
         """
-        held = self._claims.owner.held
-        if len(held) != 1 or self.listener is None or not self.listener.blocks_on_all:
+        unacked = self._claims.owner.unacked
+        if len(unacked) != 1 or self.listener is None or not self.listener.blocks_on_all:
             return False
-        return not any(claim.delivery.message.lane for claim in list(held.values()))
+        return not any(claim.delivery.message.lane for claim in list(unacked.values()))
 
     def idle_s(self) -> float:
         """Return for how many seconds nothing can change without a wakeup."""

@@ -13,7 +13,7 @@ from celeriac.adapters.redis.results import RecordLayout
 
 _VISIBILITY_S = 3600.0
 _BLOCKING_CONNECTIONS = 4
-"""Enough for all priority steps of one queue, or for the default priority of four queues."""
+"""Enough for all levels of one queue, or for the default priority of four queues."""
 _NUMBERS = range(10)
 
 
@@ -29,16 +29,16 @@ def build_keys(address: RedisAddress, options: Mapping[str, Any]) -> RedisKeys:
         str(options.get("unacked_mutex_key") or "unacked_mutex"),
     )
     prefix = options.get("own_prefix", address.prefix)
-    return RedisKeys(prefix, str(options.get("sep") or DEFAULT_SEP), _steps(options.get("priority_steps")), names)
+    return RedisKeys(prefix, str(options.get("sep") or DEFAULT_SEP), _levels(options.get("priority_steps")), names)
 
 
-def _steps(given: Any) -> Sequence[int]:
+def _levels(given: Any) -> Sequence[int]:
     if given is None:
         return DEFAULT_LEVELS
-    steps = sorted(given) if isinstance(given, Sequence) and not isinstance(given, (str, bytes)) else []
-    if not steps or any(type(step) is not int or step not in _NUMBERS for step in steps):
+    levels = sorted(given) if isinstance(given, Sequence) and not isinstance(given, (str, bytes)) else []
+    if not levels or any(type(level) is not int or level not in _NUMBERS for level in levels):
         raise StoreMisconfigured(f"priority_steps={given!r}: expected a list of integers from 0 to 9")
-    return steps
+    return levels
 
 
 def parse_visibility_timeout(options: Mapping[str, Any]) -> float:
@@ -80,6 +80,6 @@ def colocated_result_layout(url: str, address: RedisAddress, options: Mapping[st
     there = layout.address
     same = there.server_id == address.server_id and there.is_cluster == address.is_cluster
     if same and address.is_cluster and key_slot(there.prefix) != key_slot(address.prefix):
-        # The slots may be on different nodes, now or after resharding, so no script can reach both.
+        # The slots may be on different servers, now or after resharding, so no script can reach both.
         return None
     return layout if same else None

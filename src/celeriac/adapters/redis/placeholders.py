@@ -2,7 +2,7 @@
 
 Delayed messages, lanes and lower priorities are in other keys. While one of them has work, a worker that leaves puts a
 placeholder into the empty list. The next claim drops it, and counts and listings leave it out. Moving a real message there
-would change its priority and its place, and offer an ordered or limited task to Celery's workers.
+would change its priority and its position, and offer an ordered or limited task to Celery's workers.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class WorkSearch:
                 return True
         # Only the first message of each lane, its head, is read. If a head does not decide for its whole lane, the
         # messages behind it may need a worker, so the search assumes that they do.
-        turns = chain.from_iterable(self._lanes.in_turn(queue, step, _LANES_MAX) for step in self._keys.lane_levels)
+        turns = chain.from_iterable(self._lanes.in_turn(queue, level, _LANES_MAX) for level in self._keys.lane_levels)
         heads = [_ready_view(raw, queue) for _, raw in turns]
         if len(heads) >= _LANES_MAX or not all(_stands_for_lane(head.message) for head in heads):
             return True
@@ -93,7 +93,7 @@ class WorkSearch:
             if not members:
                 return
 
-            # A member is "<16 hex digits> <step> <envelope>".
+            # A member is "<16 hex digits> <level> <envelope>".
             messages = [decode_envelope(member.split(b" ", 2)[-1], queue).message for member in members]
             reads = [("ZSCORE", self._keys.cancelled, message.id.encode(errors="replace")) for message in messages]
             cancellations = check_replies(self._shared.run(reads))

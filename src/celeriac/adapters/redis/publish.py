@@ -128,10 +128,10 @@ class RedisPublisher:
         envelope = encode_envelope(message, tag=tag, reply_to=self._reply_to)
         if message.eta_at is not None:
             self.note_due(message.queue, message.eta_at)
-        step = list_level(message.priority, self._keys.steps)
+        level = list_level(message.priority, self._keys.levels)
         if has_entry(message):
-            envelope = with_entry(envelope, message, self._keys.steps)
-        return self._keys.list_of(message.queue, step), envelope
+            envelope = with_entry(envelope, message, self._keys.levels)
+        return self._keys.list_of(message.queue, level), envelope
 
 
 _publishers = after_fork_each(RedisPublisher._begin)  # noqa: SLF001 - our own class

@@ -1,9 +1,9 @@
 """Claims from many queues, of which most are usually empty.
 
-A *step* is one run of the script that settles and claims messages (`RedisClaims.settle_and_claim`). It examines each queue that the
+A *request* is one run of the script that settles and claims messages (`RedisClaims.settle_and_claim`). It examines each queue that the
 request names, so its cost grows with their number. A consumer with many queues therefore first makes a *survey*: it
-asks with EXISTS which queues have messages, and for a short time names only those. (A variable named ``step`` means
-something else: the priority step, which selects one of a queue's lists. A higher one is delivered later.)
+asks with EXISTS which queues have messages, and for a short time names only those. (A variable named ``level`` means
+something else: the level, which selects one of a queue's lists. A higher one is delivered later.)
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.lease_scripts import NO_DEMAND, ClaimDemand, IdleNotice
 
 FEW_QUEUES = 100
-"""Up to this number, examining all queues in each step costs less than the requests of surveys."""
+"""Up to this number, examining all queues in each claim costs less than the requests of surveys."""
 _VALID_S = 0.8
 """How long a survey is used while claims get all that they request. Messages in other queues are noticed this late."""
 _QUEUES_PER_GROUP = 50
@@ -36,8 +36,8 @@ _SPARE_QUEUES = 8
 class _KeyGroup(NamedTuple):
     """Keys about which one command asks."""
 
-    step: int | None
-    """The priority step of lists, or None for the keys of lanes, delays and the priority "high"."""
+    level: int | None
+    """The level of lists, or None for the keys of lanes, delays and the priority "high"."""
     keys_by_queue: Mapping[str, Sequence[str]]
 
 
@@ -52,7 +52,7 @@ class _Survey(NamedTuple):
     others: frozenset[str] = frozenset()
     """The queues with a higher priority, lanes or delayed messages.
 
-    Every claim names all of these, because only a step can tell whether their messages come first.
+    Every claim names all of these, because only the script can tell whether their messages come first.
     """
     valid_until: float = 0.0
 
@@ -77,8 +77,8 @@ class SurveyedQueues:
         for names in batched(self.queues, _QUEUES_PER_GROUP):
             own_keys = {queue: (keys.due(queue), keys.lanes(queue).entries, keys.high(queue)) for queue in names}
             self._groups.append(_KeyGroup(None, own_keys))
-            for step in keys.steps:
-                self._groups.append(_KeyGroup(step, {queue: (keys.list_of(queue, step),) for queue in names}))
+            for level in keys.levels:
+                self._groups.append(_KeyGroup(level, {queue: (keys.list_of(queue, level),) for queue in names}))
 
         self._commands: list[Command] = [("SMEMBERS", keys.paused)]
         self._commands += [("EXISTS", *chain(*group.keys_by_queue.values())) for group in self._groups]
@@ -113,9 +113,11 @@ class SurveyedQueues:
             if settlements or settled.deliveries:
                 return settled
             raise
-        # The second step may have found the lease lost, and with it the claims of the first.
-        held = self._claims.owner.held
-        return SettleResult(settled.stale, tuple(delivery for delivery in deliveries if delivery.receipt.key in held))
+        # The second claim may have found the lease lost, and with it the messages of the first.
+        unacked = self._claims.owner.unacked
+        return SettleResult(
+            settled.stale, tuple(delivery for delivery in deliveries if delivery.receipt.key in unacked)
+        )
 
     def _next_queues(self, limit: int, plain_max: int) -> list[str]:
         """Return the queues that had messages in the order of their turns, with at most `plain_max` plain ones."""
@@ -138,7 +140,7 @@ class SurveyedQueues:
     def _new_survey(self) -> _Survey:
         """Ask about each group, and then about the queues of those that are not empty.
 
-        An error reply counts as if the keys existed, so that the step examines their queue.
+        An error reply counts as if the keys existed, so that the script examines their queue.
         """
         valid_until = time.monotonic() + _VALID_S
         paused_names, *counts = self._run(self._commands, self._packed_commands)
@@ -146,15 +148,15 @@ class SurveyedQueues:
         if not groups:
             return _Survey()
 
-        candidates = [(queue, group.step) for group in groups for queue in group.keys_by_queue]
+        candidates = [(queue, group.level) for group in groups for queue in group.keys_by_queue]
         counts = self._run([("EXISTS", *keys) for group in groups for keys in group.keys_by_queue.values()])
 
         paused = set() if isinstance(paused_names, ServerError) else set(paused_names)
         filled = list(compress(candidates, counts))
-        lists = [(queue, step) for queue, step in filled if step is not None and queue.encode() not in paused]
-        last_step = max((step for _, step in lists), default=0)
-        others = {queue for queue, step in filled if step is None}
-        others.update(queue for queue, step in lists if step < last_step)
+        lists = [(queue, level) for queue, level in filled if level is not None and queue.encode() not in paused]
+        last_level = max((level for _, level in lists), default=0)
+        others = {queue for queue, level in filled if level is None}
+        others.update(queue for queue, level in lists if level < last_level)
         plain = {queue for queue, _ in lists} - others
         return _Survey(frozenset(plain), frozenset(others), valid_until)
 

@@ -50,7 +50,7 @@ class _Destination(NamedTuple):
 
     lists: list[str]
     raw: bytes
-    step: int = 0
+    level: int = 0
     queue: str = ""
     id: str = ""
     task: str = ""
@@ -75,8 +75,10 @@ class Restorer:
         shared = self._shared
         token = secrets.token_hex(16)
         names = [keys.own_prefix, keys.unacked_mutex, keys.unacked, keys.unacked_index]
-        held, *response = shared.eval(script("list_overdue"), names, [token, _MUTEX_MS, self._visibility_s, _BATCH])
-        if not held:
+        has_mutex, *response = shared.eval(
+            script("list_overdue"), names, [token, _MUTEX_MS, self._visibility_s, _BATCH]
+        )
+        if not has_mutex:
             return 0
 
         count = 0
@@ -95,7 +97,7 @@ class Restorer:
                         self._visibility_s,
                         destination.raw,
                         destination.queue,
-                        destination.step,
+                        destination.level,
                         destination.id,
                         destination.task,
                         destination.reason,
@@ -111,7 +113,7 @@ class Restorer:
         """Return the destination of a registry entry."""
         try:
             envelope, exchange, key = json.loads(value)
-            step = _step(envelope, self._keys)
+            level = _level(envelope, self._keys)
             raw = _redelivered(envelope)
         except (ValueError, TypeError, LookupError, RecursionError, AttributeError) as exc:
             digest = hashlib.sha256(value).hexdigest()[:16]
@@ -127,13 +129,13 @@ class Restorer:
         key = _text(key)
         queues = bindings.queues_of(exchange, key)
         if queues:
-            return _Destination([self._keys.list_of(queue, step) for queue in queues], raw)
+            return _Destination([self._keys.list_of(queue, level) for queue in queues], raw)
 
         headers = envelope["headers"]
         return _Destination(
             [],
             raw,
-            step,
+            level,
             key or exchange,
             _text(headers.get("id") or envelope["properties"].get("correlation_id")),
             _text(headers.get("task")),
@@ -146,15 +148,15 @@ def _text(value: object) -> str:
     return "" if value is None else str(value).encode("utf-8", "replace").decode()
 
 
-def _step(envelope: dict[str, Any], keys: RedisKeys) -> int:
-    """Return the priority step of a message, clamping its priority to the range 0 to 9."""
+def _level(envelope: dict[str, Any], keys: RedisKeys) -> int:
+    """Return the level of a message, clamping its priority to the range 0 to 9."""
     number = envelope["properties"].get("priority")
     if not isinstance(number, int):
-        return keys.steps[0]
+        return keys.levels[0]
     try:
-        return list_level(min(max(number, 0), 9), keys.steps)
+        return list_level(min(max(number, 0), 9), keys.levels)
     except BrokerRejected:
-        return keys.steps[0]
+        return keys.levels[0]
 
 
 def _redelivered(envelope: dict[str, Any]) -> bytes:
@@ -347,7 +349,7 @@ class RedisJanitor:
             int(self._outage_s * 1000),
             int(grace_s * 1000),
             rest_s,
-            *keys.steps,
+            *keys.levels,
         ]
         names = [keys.own_prefix, keys.prefix, keys.unacked_index]
 
@@ -443,7 +445,7 @@ class RedisJanitor:
 
     def _expire_replies(self, work: _Work) -> int:
         if work.expired_replies:
-            endings = [f"{self._keys.sep}{step}" for step in self._keys.steps if step]
+            endings = [f"{self._keys.sep}{level}" for level in self._keys.levels if level]
             self._shared.eval(
                 script("expire_reply_queues"), [self._keys.replies, self._keys.own_prefix], [_REPLIES_MAX, *endings]
             )
@@ -468,7 +470,7 @@ def requeue_batches(
     requeue = script("requeue_claims")
     names = [keys.own_prefix, keys.prefix, keys.unacked, keys.unacked_index]
     rest: list[str | float] = [keys.sep, _RETURN_MAX, _INBOX_FOR_S, _PAUSE_AFTER_CRASH_S, int(avoids_lists)]
-    replies = check_replies(shared.run([requeue.command(names, [owner, *rest, *keys.steps]) for owner in owners]))
+    replies = check_replies(shared.run([requeue.command(names, [owner, *rest, *keys.levels]) for owner in owners]))
     return [(int(count), int(more)) for count, more in replies]
 
 

@@ -55,9 +55,9 @@ from celeriac.adapters.redis.sweep import requeue_batches
 _PAGE = 200
 _LISTED_MAX = 1000
 _TAG = re.compile(rb'"delivery_tag": ?"([^"]*)"')
-_LEVELS = (5, 5, 5, 4, 4, 4, 3, 3, 3, 2)
+_COMMON_LEVELS = (5, 5, 5, 4, 4, 4, 3, 3, 3, 2)
 """The level of each priority number. On Redis the default, None, equals 0, so no number has a level above 5."""
-_HIGH_LEVEL = 8
+_COMMON_HIGH_LEVEL = 8
 _PRIORITIES: tuple[Priority, ...] = ("low", "low", "low", 6, 3, None, "high", "high", "high", "high")
 """The priority on Redis for each level."""
 
@@ -136,8 +136,8 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
     def _message_keys(self) -> set[bytes]:
         """Return Celery's registry, and the lists of known queues that have a message at either end."""
         keys = self._keys
-        # Another app may have other priority steps. A key of another type replies with an error.
-        lists = [keys.list_of(queue, step) for queue in self.queues() for step in range(len(_LEVELS))]
+        # Another app may have other levels. A key of another type replies with an error.
+        lists = [keys.list_of(queue, level) for queue in self.queues() for level in range(len(_COMMON_LEVELS))]
         commands: list[Command] = [("LINDEX", key, end) for key in lists for end in (0, -1)]
         *ends, claims, scores = self._shared.run([*commands, ("HLEN", keys.unacked), ("ZCARD", keys.unacked_index)])
         found = {lists[at // 2] for at, raw in enumerate(ends) if isinstance(raw, bytes) and _is_message(raw)}
@@ -189,18 +189,18 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
             yield from zip(reply[::2], map(float, reply[1::2]), strict=True)
 
     def _in_lanes(self, queue: str) -> Iterator[StoredMessage]:
-        """Yield the ready messages of all lanes, and in their places the other messages of ordered lanes."""
+        """Yield the ready messages of all lanes, and in their positions the other messages of ordered lanes."""
         keys = self._keys.lanes(queue)
         for entries in self._pages(keys.entries):
-            raws, places = self._run([("HMGET", keys.ready, *entries), ("HMGET", keys.held, *entries)])
-            for raw, place in zip(raws, places, strict=True):
-                stored = self._held(queue, place or b"") if raw is None else _stored(queue, raw)
+            raws, references = self._run([("HMGET", keys.ready, *entries), ("HMGET", keys.locked, *entries)])
+            for raw, reference in zip(raws, references, strict=True):
+                stored = self._referred_to(queue, reference or b"") if raw is None else _stored(queue, raw)
                 if stored is not None:
                     yield stored
 
-    def _held(self, queue: str, place: bytes) -> StoredMessage | None:
-        """Return the message that a value of ``lanes-held`` refers to, unless it is claimed."""
-        match place.split():
+    def _referred_to(self, queue: str, reference: bytes) -> StoredMessage | None:
+        """Return the message that a value of ``lanes-locked`` refers to, unless it is claimed."""
+        match reference.split():
             case [b"parked", number]:
                 parked_at = self._shared.call("ZSCORE", f"{self._keys.own_prefix}parked:{queue}", number)
                 return self._parked(queue, number, float(parked_at or 0))
@@ -238,7 +238,7 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
             fields = BuryVerdict(
                 position=0,
                 queue=message.queue,
-                step=list_level(message.priority, self._keys.steps),
+                level=list_level(message.priority, self._keys.levels),
                 task_id=message.id,
                 task=message.task,
                 reason="" if each.burial is None else each.burial.reason,
@@ -281,7 +281,7 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
 
     def level_of(self, priority: Priority) -> int:
         """Return the level of a priority."""
-        return _HIGH_LEVEL if priority == "high" else _LEVELS[list_level(priority, self._keys.steps)]
+        return _COMMON_HIGH_LEVEL if priority == "high" else _COMMON_LEVELS[list_level(priority, self._keys.levels)]
 
     def priority_at(self, level: int) -> Priority:
         """Return the priority for a level."""

@@ -257,8 +257,8 @@ class RedisWakeupSubscriber:
         if not self._lane_queues:
             return
         self._unreported_queues.update(self._lane_queues)
-        steps = self._keys.steps
-        arguments: list[bytes | int | str] = [self._own_channel, len(steps), *steps, *self._lane_queues]
+        levels = self._keys.levels
+        arguments: list[bytes | int | str] = [self._own_channel, len(levels), *levels, *self._lane_queues]
         with suppress(*STORE_ERRORS):  # the janitor repeats a wakeup that nobody has answered
             self._shared.run((script("leave_idle").command([self._keys.own_prefix], arguments),), _ROTATION_TIMEOUT_S)
 

@@ -1,6 +1,6 @@
 """Storing new messages in Redis in one round trip, without storing them twice if the reply is lost.
 
-This is the last step of a publish on Redis. The leader of a `SendQueue` (see `celeriac.adapters.redis.sends`) passes
+This is the last part of a publish on Redis. The leader of a `SendQueue` (see `celeriac.adapters.redis.sends`) passes
 the waiting *sends*, each of which holds the messages of one call, to a `MessageWriter`. The writer stores them in one
 request: with LPUSH commands, or with the script ``publish.lua`` if a message belongs in a lane.
 

@@ -376,7 +376,7 @@ def test_no_confirmed_task_is_lost_when_the_master_dies_and_replicas_are_waited_
 # ---------------------------------------------------------------- Cluster
 
 
-def test_a_cluster_has_all_keys_of_an_app_on_one_node(cluster):
+def test_a_cluster_has_all_keys_of_an_app_on_one_server(cluster):
     assert job(app_at(cluster.url())) == 5
 
     counts = []
@@ -387,7 +387,7 @@ def test_a_cluster_has_all_keys_of_an_app_on_one_node(cluster):
 
 
 @pytest.mark.parametrize("number", [0, 1, 2])
-def test_any_node_leads_to_the_one_with_our_keys(cluster, number):
+def test_any_server_leads_to_the_one_with_our_keys(cluster, number):
     node = cluster.nodes[number]
     conn = RedisConnection(RedisAddress.parse(f"redis://127.0.0.1:{node.port}/0?cluster=true", {}))
 
@@ -398,7 +398,7 @@ def test_any_node_leads_to_the_one_with_our_keys(cluster, number):
     conn.close()
 
 
-def test_another_prefix_may_be_on_another_node(cluster):
+def test_another_prefix_may_be_on_another_server(cluster):
     places = set()
     for name in ("a", "b", "c", "d", "e", "f"):
         conn = RedisConnection(RedisAddress.parse(cluster.url(global_keyprefix=f"{{{name}}}:"), {}))
@@ -409,7 +409,7 @@ def test_another_prefix_may_be_on_another_node(cluster):
     assert len(places) > 1
 
 
-def test_keys_that_moved_to_another_node_are_followed(cluster):
+def test_keys_that_moved_to_another_server_are_followed(cluster):
     address = RedisAddress.parse(cluster.url(global_keyprefix="{moving}:"), {})
     line = SharedRedisConnection(address)
     line.call("SET", "{moving}:before", 1)
@@ -469,14 +469,14 @@ def word(value):
     return value.decode() if isinstance(value, bytes) else value
 
 
-def test_a_cluster_node_without_the_cluster_option_is_a_configuration_error(cluster):
+def test_a_cluster_server_without_the_cluster_option_is_a_configuration_error(cluster):
     said = said_by(f"redis://127.0.0.1:{cluster.nodes[0].port}/0")
 
     assert isinstance(said, BrokerMisconfigured)
     assert "cluster=true" in str(said)
 
 
-def test_results_are_on_the_node_of_the_queues_by_default(cluster):
+def test_results_are_on_the_server_of_the_queues_by_default(cluster):
     app = app_at(cluster.url().replace("?cluster=true", ""))
     app.conf.update(broker_transport_options={"cluster": True, "global_keyprefix": "{shop}:"})
 
@@ -490,10 +490,10 @@ def test_commits_are_not_atomic_when_results_have_another_hash_tag(cluster):
     app.close()
 
 
-def test_connecting_to_a_cluster_says_that_one_app_loads_one_node(cluster):
+def test_connecting_to_a_cluster_says_that_one_app_loads_one_server(cluster):
     line = SharedRedisConnection(RedisAddress.parse(cluster.url(), {}))
 
-    assert any("one node of the cluster" in said for said in fetch_notices(line))
+    assert any("one server of the cluster" in said for said in fetch_notices(line))
     line.close()
 
 

@@ -40,7 +40,7 @@ class Store:
             "bury in a test",
             script("dead_letters").text
             + """
-            local letter = {queue = ARGV[1], step = 3, task_id = ARGV[3], task = ARGV[4], reason = ARGV[5], deliveries = 2, crashes = 1}
+            local letter = {queue = ARGV[1], level = 3, task_id = ARGV[3], task = ARGV[4], reason = ARGV[5], deliveries = 2, crashes = 1}
             letter.index = ARGV[6] == '0' and {group = 'group', mixed_group = 'mixed', groups_max = 1, extra_bytes = 0, error = ''}
             bury(KEYS[1], tonumber(ARGV[7]), letter, ARGV[2])
             """,
@@ -50,9 +50,9 @@ class Store:
         return encode_envelope(Message(name, "t", queue, b"{}", b"[]", **fields), tag=f"tag-of-{name}")
 
     def push(self, name, queue="q", **fields):
-        step = list_level(fields.get("priority"), self.keys.steps)
+        level = list_level(fields.get("priority"), self.keys.levels)
         self.client.sadd(self.keys.queues, queue)
-        self.client.lpush(self.keys.list_of(queue, step), self.envelope(name, queue, **fields))
+        self.client.lpush(self.keys.list_of(queue, level), self.envelope(name, queue, **fields))
 
     def celerys(self, name, eta=None, exchange="", key="q"):
         return {

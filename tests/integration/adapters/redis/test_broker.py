@@ -140,7 +140,7 @@ def test_a_claim_of_large_messages_stops_early_and_reports_that_more_are_due(bro
     assert ids(broker.take(["q"], 100, 0.0)) == ["4", "5"]
 
 
-def test_a_message_that_became_due_stays_ahead_of_the_backlog_when_it_is_released_with_it(broker):
+def test_a_message_that_became_due_stays_ahead_of_the_backlog_when_it_is_requeued_with_it(broker):
     broker.publish([message(name) for name in "abcd"])
     a, b, c = take(broker, 3)
     broker.settle([Settlement(a.receipt, Requeue()), Settlement(c.receipt, Requeue(0.001))])
@@ -178,7 +178,7 @@ class TestClaims:
         (back,) = outside.lrange("q", 0, -1)
         told = json.loads(back)
         assert told.pop("celeriac") == [1, None, 1, 1, attempts.after(0, attempts.Cause.PROCESS_DIED)]
-        assert told.pop("celeriac_place") > 0
+        assert told.pop("celeriac_order") > 0
         assert told == json.loads(raw)
         (again,) = take(broker, 1)
         assert (again.receipt.attempt, again.crashes, again.redelivered) == (2, 1, True)
@@ -244,7 +244,7 @@ class TestClaims:
         assert set(outside.zrange("unacked_index", 0, -1)) == set(outside.hkeys("unacked"))
 
         lost = got[100]
-        tag = broker._claims.owner.held[lost.receipt.key].tag
+        tag = broker._claims.owner.unacked[lost.receipt.key].tag
         outside.zrem("unacked_index", tag)
         outside.hdel("unacked", tag)
         hours = {each: (0, 1, 1, 2)[at % 4] for at, each in enumerate(got)}
@@ -259,7 +259,7 @@ class TestClaims:
             assert outside.exists(key) == (each is not lost)
             assert round(outside.ttl(key) / 3600) == hours[each]
 
-    @pytest.mark.parametrize("verdict", [Ack(), Requeue()], ids=["ack", "release"])
+    @pytest.mark.parametrize("verdict", [Ack(), Requeue()], ids=["ack", "requeue"])
     def test_a_settlement_that_only_the_server_knows_to_be_stale_writes_nothing(self, broker, outside, verdict):
         broker.publish([message("a")])
         (got,) = take(broker, 1)
@@ -293,7 +293,7 @@ class TestClaims:
         assert ids(got) == ["a"]
         assert not owner.settle([Settlement(got[0].receipt, Ack())], None).stale
 
-    def test_results_in_another_database_of_the_server_are_written_in_the_same_step(self, make, redis_server):
+    def test_results_in_another_database_of_the_server_are_written_in_the_same_request(self, make, redis_server):
         results = redis_server.url().rsplit("/", 1)[0] + "/5"
         broker = make(result_backend={"url": results, "options": {}})
         backend = RedisBackend(results, {})
@@ -494,15 +494,15 @@ class TestOrderWhileWaiting:
     @pytest.mark.parametrize("request_kind", ["take", "settle"])
     def test_a_claim_does_not_overtake_the_blocked_connection(self, make, taker, monkeypatch, request_kind, after):
         sender = make()
-        step = taker._claims.settle_and_claim
+        settle_and_claim = taker._claims.settle_and_claim
 
-        def step_after_two_messages(*args):
+        def claim_after_two_messages(*args):
             monkeypatch.undo()
             sender.publish([message("first"), message("second")])
             eventually(lambda: taker.wakeups.listener.wait(0.0))
-            return step(*args)
+            return settle_and_claim(*args)
 
-        monkeypatch.setattr(taker._claims, "settle_and_claim", step_after_two_messages)
+        monkeypatch.setattr(taker._claims, "settle_and_claim", claim_after_two_messages)
         if request_kind == "take":
             got = taker.take(["q"], 1, 0.0)
         else:
@@ -515,15 +515,15 @@ class TestOrderWhileWaiting:
     def test_the_blocked_connection_does_not_overtake_a_claim(self, make, taker, monkeypatch, after):
         make().publish([message("parent", "elsewhere")])
         (parent,) = taker.take(["elsewhere"], 1, 0.0)
-        step = taker._claims.settle_and_claim
+        settle_and_claim = taker._claims.settle_and_claim
 
-        def step_until_both_have_replied(*args):
+        def claim_until_both_have_replied(*args):
             monkeypatch.undo()
-            settled = step(*args)
+            settled = settle_and_claim(*args)
             eventually(lambda: taker.wakeups.listener.wait(0.0))
             return settled
 
-        monkeypatch.setattr(taker._claims, "settle_and_claim", step_until_both_have_replied)
+        monkeypatch.setattr(taker._claims, "settle_and_claim", claim_until_both_have_replied)
         settlement = Settlement(parent.receipt, Ack(), follow_ups=(message("first"), message("second")))
 
         assert ids(taker.settle([settlement], ClaimRequest(("q",), 1)).deliveries) == ["first"]
@@ -836,8 +836,8 @@ class TestUnanswered:
         known, unknown = broker.take(["q"], 2, 0.0)
         # As if nobody had been told of it, some time ago.
         owner = broker._claims.owner
-        tag = owner.held.pop(unknown.receipt.key).tag
-        for name in (tag, owner.held[known.receipt.key].tag):
+        tag = owner.unacked.pop(unknown.receipt.key).tag
+        for name in (tag, owner.unacked[known.receipt.key].tag):
             outside.zincrby("unacked_index", -30, name)
         broker._claims.error_epoch += 1
         assert not broker.extend([known.receipt], 30.0)
@@ -851,7 +851,7 @@ class TestUnanswered:
         broker.publish([message("unknown")])
         (unknown,) = broker.take(["q"], 1, 0.0)
         # As if another master had not heard of its end.
-        tag = broker._claims.owner.held.pop(unknown.receipt.key).tag
+        tag = broker._claims.owner.unacked.pop(unknown.receipt.key).tag
         outside.zincrby("unacked_index", -30, tag)
         broker._claims.error_epoch += 1
         for _ in range(3):
@@ -863,7 +863,7 @@ class TestUnanswered:
         monkeypatch.setattr(leases, "_CHECK_S", 0.1)
         broker.publish([message("unknown")])
         (unknown,) = broker.take(["q"], 1, 0.0)
-        tag = broker._claims.owner.held.pop(unknown.receipt.key).tag
+        tag = broker._claims.owner.unacked.pop(unknown.receipt.key).tag
         outside.zincrby("unacked_index", -30, tag)
 
         def is_released_after_another_error():
@@ -883,7 +883,7 @@ class TestUnanswered:
         # The first check finds this claim too young to release.
         broker.publish([message("unknown")])
         (unknown,) = broker.take(["q"], 1, 0.0)
-        tag = broker._claims.owner.held.pop(unknown.receipt.key).tag
+        tag = broker._claims.owner.unacked.pop(unknown.receipt.key).tag
         broker._claims.error_epoch += 1
         assert not broker.extend([], 30.0)
         assert outside.exists("unacked")

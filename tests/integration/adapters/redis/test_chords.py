@@ -385,7 +385,7 @@ def test_exactly_one_of_many_concurrent_header_tasks_receives_all_results(redis_
     assert whole.entries == tuple(b"[]%d" % number for number in range(60))
 
 
-def test_a_header_task_is_released_with_a_delay_while_the_chord_store_is_unavailable(
+def test_a_header_task_is_requeued_with_a_delay_while_the_chord_store_is_unavailable(
     app, outsider, perform_next, monkeypatch
 ):
     monkeypatch.setattr(chords, "_UNAVAILABLE_S_MAX", 0.3)

@@ -316,5 +316,5 @@ def test_workers_on_a_cluster_are_asked_and_reply(on_cluster: FailoverSite):
     assert [len(each) for each in inspect.registered().values()] != [0]
 
 
-def test_a_worker_on_a_cluster_says_at_its_start_that_one_app_loads_one_node(on_cluster: FailoverSite):
-    assert "one node of the cluster" in on_cluster.workers[0].output()
+def test_a_worker_on_a_cluster_says_at_its_start_that_one_app_loads_one_server(on_cluster: FailoverSite):
+    assert "one server of the cluster" in on_cluster.workers[0].output()

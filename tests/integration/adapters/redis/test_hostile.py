@@ -140,7 +140,7 @@ def test_groups_leave_out_the_dead_letters_that_the_server_has_evicted(broker, c
     assert [(group.example_id, group.count) for group in broker.failures.groups()] == [("kept", 1)]
 
 
-def test_a_released_message_is_deferred_while_its_queue_key_has_the_wrong_type(broker, client):
+def test_a_requeued_message_is_deferred_while_its_queue_key_has_the_wrong_type(broker, client):
     broker.publish([message("m")])
     (taken,) = broker.take(["q"], 1, 0.0)
     client.set("q", "x")
@@ -235,7 +235,7 @@ def test_an_unacked_key_of_the_wrong_type_is_named_and_nothing_is_partly_settled
         "polled-lists",
     ],
 )
-def test_buried_and_released_messages_survive_an_internal_key_of_the_wrong_type(broker, client, key):
+def test_buried_and_requeued_messages_survive_an_internal_key_of_the_wrong_type(broker, client, key):
     broker.publish([message("a"), message("a"), message("later"), message("back")])
     taken = broker.take(["q"], 4, 0.0)
     client.set(OURS + key, "x")
@@ -351,9 +351,9 @@ def test_forged_claims_do_not_prevent_recovery_of_a_dead_owners_claims(broker, c
     assert sorted(all_of(broker)) == ["dead", "gone"]
 
 
-def test_messages_with_an_unknown_priority_step_are_still_delivered(broker, client):
-    for step, owner in ((7, "one"), (99, "two")):
-        tag = f"celeriac:{owner}:1:{step}:q"
+def test_messages_with_an_unknown_priority_level_are_still_delivered(broker, client):
+    for level, owner in ((7, "one"), (99, "two")):
+        tag = f"celeriac:{owner}:1:{level}:q"
         client.hset("unacked", tag, b"[" + envelope(owner) + b',"","q"]')
         client.zadd("unacked_index", {tag: time.time() + 300})
         client.zadd(OURS + "leases", {owner: time.time() - 1})

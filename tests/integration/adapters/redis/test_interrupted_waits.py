@@ -22,7 +22,7 @@ def app(redis_url):
 
 
 def is_clean(mailbox):
-    return (mailbox._holds, mailbox._waits, mailbox._arrived, mailbox._watches, mailbox._reading) == (
+    return (mailbox._waiter_counts, mailbox._waits, mailbox._arrived, mailbox._watches, mailbox._reading) == (
         {},
         {},
         {},

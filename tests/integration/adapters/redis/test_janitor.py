@@ -49,21 +49,21 @@ class Store:
         return encode_envelope(Message(name, "t", queue, b"{}", b"[]", **fields), tag=f"tag-of-{name}")
 
     def push(self, name, queue="q", **fields):
-        step = list_level(fields.get("priority"), self.keys.steps)
+        level = list_level(fields.get("priority"), self.keys.levels)
         self.client.sadd(self.keys.queues, queue)
-        self.client.lpush(self.keys.list_of(queue, step), self.envelope(name, queue, **fields))
+        self.client.lpush(self.keys.list_of(queue, level), self.envelope(name, queue, **fields))
 
-    def set_aside(self, name, due_at, queue="q", step=0):
+    def set_aside(self, name, due_at, queue="q", level=0):
         """Kept until it is due, as our scripts do it."""
         number = self.client.incr(self.keys.due_sequence)
-        member = b"%016x %d " % (number, step) + self.envelope(name, queue)
+        member = b"%016x %d " % (number, level) + self.envelope(name, queue)
         self.client.zadd(self.keys.due(queue), {member: due_at})
         self.client.zadd(f"{self.keys.own_prefix}next-due", {queue: due_at}, lt=True)
         self.client.sadd(self.keys.queues, queue)
 
-    def ids(self, queue="q", step=0):
+    def ids(self, queue="q", level=0):
         """What is on a list, in the order of delivery."""
-        raws = self.client.lrange(self.keys.list_of(queue, step), 0, -1)
+        raws = self.client.lrange(self.keys.list_of(queue, level), 0, -1)
         return [json.loads(raw)["properties"]["correlation_id"] for raw in reversed(raws)]
 
     def marks(self, queue="q"):
@@ -319,10 +319,10 @@ def test_due_messages_move_to_the_front_of_their_list_and_later_ones_stay_deferr
     now = time.time()
     for name, at in {"second": now - 1, "first": now - 2, "later": now + 3600}.items():
         store.set_aside(name, at)
-    store.set_aside("low", now - 1, step=6)
+    store.set_aside("low", now - 1, level=6)
     assert store.janitor().sweep() == 0, "nothing came back: it was never away"
     assert store.ids() == ["first", "second", "waiting"]
-    assert store.ids(step=6) == ["low"]
+    assert store.ids(level=6) == ["low"]
     assert [each.message.id for each in store.admin.peek("q", 10, "delayed")] == ["later"]
 
 
@@ -390,7 +390,7 @@ def test_a_restored_message_goes_to_the_list_of_its_priority(store):
     for number, name in enumerate(["zero", "one", "two", "three", "four"]):
         store.celery_claim(name, 4000 - number, priority=[0, 4, 9, 17, None][number])
     store.janitor().sweep()
-    assert [store.ids(step=step) for step in (0, 3, 6, 9)] == [["zero", "four"], ["one"], [], ["two", "three"]]
+    assert [store.ids(level=level) for level in (0, 3, 6, 9)] == [["zero", "four"], ["one"], [], ["two", "three"]]
 
 
 def test_a_restored_message_of_an_exchange_goes_where_the_bindings_say(store):

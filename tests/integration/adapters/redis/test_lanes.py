@@ -65,7 +65,7 @@ def commands(client: Any, act: Callable[[], object]) -> Counter[str]:
 # -------------------------------------------------------------------------------------------------------------- cost
 
 
-def test_the_lanes_of_another_queue_cost_a_step_no_command(open_broker, outside):
+def test_the_lanes_of_another_queue_cost_a_claim_no_command(open_broker, outside):
     broker = open_broker(lease_s=600.0)
     broker.publish([message(f"p{number}", "") for number in range(9)])
     broker.take(Q, 2, 0.0)
@@ -244,7 +244,7 @@ def test_a_full_server_refuses_messages_for_lanes_and_lets_them_be_drained(make_
 
 
 @pytest.mark.parametrize(
-    "key", ["lanes:q", "lanes-ready:q", "lanes-held:q", "turns:0:q", "queues-with-lanes", "lanes-sequence"]
+    "key", ["lanes:q", "lanes-ready:q", "lanes-locked:q", "turns:0:q", "queues-with-lanes", "lanes-sequence"]
 )
 def test_a_key_of_the_lanes_that_has_another_type_is_put_aside(open_broker, outside, key):
     outside.rpush(OWN + key, "by another program")
@@ -297,7 +297,7 @@ def test_a_lane_goes_on_after_its_first_message_was_taken_away(open_broker, outs
     assert outside.keys(OWN + "*lanes*") + outside.keys(OWN + "turns:*") == [f"{OWN}lanes-sequence".encode()]
 
 
-def test_sweeps_reach_every_lane_and_free_none_that_is_held(open_broker, outside):
+def test_sweeps_reach_every_lane_and_free_none_that_is_locked(open_broker, outside):
     broker = open_broker(lease_s=600.0)
     broker.publish([message(f"{lane}-{n}", f"l{lane:03}", ordered=True) for lane in range(250) for n in range(2)])
     held, eta_at = broker.take(Q, 250, 0.0), time.time() + 3600

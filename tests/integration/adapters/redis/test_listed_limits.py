@@ -41,7 +41,7 @@ def held_back(open_broker):
     return broker
 
 
-def test_the_oldest_message_is_in_the_list_and_keeps_its_place_in_the_lane(held_back, outside):
+def test_the_oldest_message_is_in_the_list_and_keeps_its_position_in_the_lane(held_back, outside):
     broker = held_back
     assert listed(outside) == ["m0"]
     total, (lane,) = broker.lanes.count_lanes("q", 10)

@@ -93,12 +93,12 @@ def test_unreserved_names_are_accepted_as_queues(broker, name):
     assert [each.message.id for each in broker.take([name], 1, 0.0)] == ["m"]
 
 
-@pytest.mark.parametrize("step", ["", "\x06\x169"])
-def test_a_queue_whose_key_has_the_wrong_type_is_refused(broker, client, step):
-    client.set(f"busy{step}", "x")
+@pytest.mark.parametrize("level", ["", "\x06\x169"])
+def test_a_queue_whose_key_has_the_wrong_type_is_refused(broker, client, level):
+    client.set(f"busy{level}", "x")
     with pytest.raises(BrokerRejected, match="is not a list"):
         broker.topology.check_queue("busy")
-    client.delete(f"busy{step}")
+    client.delete(f"busy{level}")
     broker.topology.check_queue("busy")
 
 

@@ -542,7 +542,7 @@ def test_a_chord_and_a_durable_task_finish_after_writing_to_a_master_that_was_re
 
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("min_replicas", [0, 1], ids=["writable", "min-replicas-to-write"])
-def test_an_absent_replica_costs_a_worker_neither_its_task_nor_its_place_under_a_limit(
+def test_an_absent_replica_costs_a_worker_neither_its_task_nor_its_permit_under_a_limit(
     make_redis, tmp_path, min_replicas
 ):
     master = make_redis()

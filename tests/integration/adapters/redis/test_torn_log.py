@@ -1,7 +1,7 @@
-"""A server that dies while it writes its log keeps the beginning of a step there, and may carry that out later.
+"""A server that dies while it writes its log keeps the beginning of a request there, and may carry that out later.
 
 Redis cuts such a log off behind its last whole command, in the middle of the transaction, and goes on writing there. At
-the start after that one, the beginning of the step is part of the transaction that came next.
+the start after that one, the beginning of the request is part of the transaction that came next.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def _takes_what_is_due(broker: RedisBroker) -> None:
     eventually(lambda: broker.take(_QUEUE, 2, 0.0), 20)
 
 
-def _releases_behind_others(broker: RedisBroker) -> None:
+def _requeues_behind_others(broker: RedisBroker) -> None:
     taken = broker.take(_QUEUE, 3, 0.0)
     broker.settle([Settlement(one.receipt, Requeue()) for one in taken[:2]], None)
     broker.settle([Settlement(taken[2].receipt, Requeue())], None)
@@ -77,17 +77,17 @@ def _takes_from_lanes(broker: RedisBroker) -> None:
 
 @pytest.mark.never_rerun
 @pytest.mark.parametrize(
-    "step",
+    "act",
     [
         _takes,
         _waits,
         _takes_what_is_due,
-        _releases_behind_others,
+        _requeues_behind_others,
         pytest.param(_takes_from_lanes, marks=pytest.mark.proof),
     ],
 )
 def test_a_claim_truncated_in_the_append_only_file_loses_no_message(
-    server: RedisServer, step: Callable[[RedisBroker], None]
+    server: RedisServer, act: Callable[[RedisBroker], None]
 ):
     def make() -> RedisBroker:
         return RedisBroker(server.url(), {})
@@ -95,17 +95,17 @@ def test_a_claim_truncated_in_the_append_only_file_loses_no_message(
     sent = {f"task-{number:02}" for number in range(12)}
     with opener(make) as opened:
         broker = opened()
-        lanes = cycle("abc" if step is _takes_from_lanes else [""])
+        lanes = cycle("abc" if act is _takes_from_lanes else [""])
         broker.publish(
             [
                 Message(each, "t", "celery", b"{}", b"[]", lane=lane, ordered=lane == "b")
                 for each, lane in zip(sorted(sent), lanes, strict=False)
             ]
         )
-        step(broker)
+        act(broker)
         server.kill()
     whole = _log(server).read_bytes()
-    claim_at = whole.rindex(b"\r\nLSET\r\n" if step is _releases_behind_others else b"\r\nHSET\r\n$7\r\nunacked\r\n")
+    claim_at = whole.rindex(b"\r\nLSET\r\n" if act is _requeues_behind_others else b"\r\nHSET\r\n$7\r\nunacked\r\n")
     commands = list(_COMMAND.finditer(whole, whole.rindex(b"MULTI\r\n", 0, claim_at)))
     names = [found[1].upper() for found in commands]
     lost: dict[str, set[str]] = {}

@@ -1,4 +1,4 @@
-"""Redis Cluster support: locating the one node that holds an app's keys, which all share a hash tag."""
+"""Redis Cluster support: locating the one server that holds an app's keys, which all share a hash tag."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.redis.client.errors import ServerError
-from celeriac.adapters.redis.client.nodes import Endpoint, RedisNode
+from celeriac.adapters.redis.client.servers import Endpoint, RedisServer
 from celeriac.adapters.redis.client.url import CLUSTER_PREFIX, hash_tag
 
 SLOTS = 16384
@@ -26,37 +26,37 @@ def prefix_slot(prefix: str, where: str) -> int:
     """
     if not hash_tag(prefix):
         raise StoreMisconfigured(
-            f"{where} is a cluster node, so all keys of the app must be in one slot. Add ?cluster=true to the "
+            f"{where} is part of a cluster, so all keys of the app must be in one slot. Add ?cluster=true to the "
             f"URL (keys then begin with {CLUSTER_PREFIX}), or set global_keyprefix to a prefix with a hash tag"
         )
     return key_slot(prefix)
 
 
 class ClusterView(NamedTuple):
-    """What one node knows about its cluster."""
+    """What one server knows about its cluster."""
 
-    owner: RedisNode | None
+    master: RedisServer | None
     """The master of the app's slot, or None if the slot is unassigned."""
     ids: dict[Endpoint, str]
     """The ids of all masters and replicas, by endpoint."""
 
 
 def parse_slots(reply: Any, slot: int, asked_host: str) -> ClusterView:
-    """Parse the CLUSTER SLOTS reply of the node on `asked_host`."""
-    owner = None
+    """Parse the CLUSTER SLOTS reply of the server on `asked_host`."""
+    master = None
     ids: dict[Endpoint, str] = {}
     for first, last, *members in reply:
-        nodes = [_parse_node(member, asked_host) for member in members]
-        ids.update(nodes)
+        servers = [_parse_server(member, asked_host) for member in members]
+        ids.update(servers)
         if first <= slot <= last:
-            owner = nodes[0]
-    return ClusterView(owner, ids)
+            master = servers[0]
+    return ClusterView(master, ids)
 
 
-def _parse_node(member: Any, asked_host: str) -> RedisNode:
-    host, port, node_id, *_ = member
-    # A node without a host is on the one that was asked.
-    return RedisNode((host.decode() if host else asked_host, int(port)), node_id.decode())
+def _parse_server(member: Any, asked_host: str) -> RedisServer:
+    host, port, server_id, *_ = member
+    # A server without a host is on the one that was asked.
+    return RedisServer((host.decode() if host else asked_host, int(port)), server_id.decode())
 
 
 def parse_redirect(error: ServerError) -> tuple[str, int] | None:

@@ -4,7 +4,7 @@ A *failover list* is a URL with several independent servers, of which one is use
 cluster, all connections of a process have to use the same server, which they record in a shared `ServerInUse`. With
 Sentinel, each connection asks the sentinels for the master.
 
-In this module, a *node* is a Redis server, a *slot* is a cluster's hash slot, and `share_s` is the part of the connect
+In this module, a *slot* is a cluster's hash slot, and `share_s` is the part of the connect
 timeout that one server may use up before the next is tried.
 """
 
@@ -26,8 +26,8 @@ from celeriac.adapters.redis.client.errors import (
     connection_error,
     translate_error,
 )
-from celeriac.adapters.redis.client.nodes import Endpoint, NodeSearch, RedisNode, known_nodes, server_in_use
 from celeriac.adapters.redis.client.sentinel import find_master, is_master_confirmed, sentinel_connections
+from celeriac.adapters.redis.client.servers import Endpoint, RedisServer, ServerSearch, known_servers, server_in_use
 from celeriac.adapters.redis.client.transport import (
     Argument,
     Command,
@@ -53,7 +53,10 @@ SLOW_S = 0.5
 _SLOW_HANDSHAKE_S = 0.1
 _HANDSHAKE_MIN_S = 0.3
 _CHECK_EACH_S = 10.0
-"""How often a process checks that its cluster node or listed server still serves, and learns the cluster's nodes."""
+"""How often a process checks that its server still serves, in a cluster or a failover list.
+
+It also learns the servers of a cluster then.
+"""
 _CHECK_TIMEOUT_S = 1.0
 NOT_SERVING = ("READONLY", "MASTERDOWN", "CLUSTERDOWN", "NOREPLICAS", "MISCONF", "LOADING")
 """The errors for which a server of a failover list is left. A full server (OOM) is not, because it must be drained."""
@@ -88,17 +91,17 @@ class RedisConnection(RedisTransport):
         """The target of the next connect, set after a cluster redirection."""
 
         self._version: tuple[int, int] | None = None
-        self._nodes = known_nodes(address)
+        self._servers = known_servers(address)
         self._in_use = server_in_use(address)
         self._sentinels = sentinel_connections(address) if address.master_name else None
         """This reference keeps the process's connections to the sentinels open."""
-        self._master: RedisNode | None = None
+        self._master: RedisServer | None = None
         """The server that this connection has found, or None if no other can take its place."""
         _connections.add(self)
 
     @property
     def has_sharded_pubsub(self) -> bool:
-        """Whether the server is a cluster node that has SSUBSCRIBE."""
+        """Whether the server is part of a cluster and has SSUBSCRIBE."""
         return self.mode == "cluster" and self._version is not None and self._version >= _SHARDED_PUBSUB_VERSION
 
     def connect(self, timeout_s: float | None = None) -> None:
@@ -119,7 +122,7 @@ class RedisConnection(RedisTransport):
             elif self.address.unix_path:
                 self._handshake(self.address.unix_path, deadline, self.address.connect_timeout_s)
             else:
-                self._connect_node(deadline)
+                self._connect_standalone_or_cluster(deadline)
         except BaseException:
             self.close()
             raise
@@ -140,8 +143,8 @@ class RedisConnection(RedisTransport):
         """Send commands without waiting. Use `receive` to read the replies one by one."""
         self.write(pack(commands), self.address.timeout_s)
 
-    def run_on_node(self, target: tuple[str, int], commands: Sequence[Command], timeout_s: float) -> list[Any]:
-        """Run commands on another cluster node over a temporary connection. Raises like `run`."""
+    def run_on_server(self, target: tuple[str, int], commands: Sequence[Command], timeout_s: float) -> list[Any]:
+        """Run commands on another server of the cluster over a temporary connection. Raises like `run`."""
         address = self.address
         transport = RedisTransport()
         transport.open_socket(target, min(timeout_s, address.connect_timeout_s), address.tls)
@@ -194,22 +197,22 @@ class RedisConnection(RedisTransport):
             return MasterCheck.SAME if master == known.endpoint else MasterCheck.CHANGED
 
         in_use = self._in_use
-        assert in_use.node is not None
+        assert in_use.server is not None
         if time.monotonic() - in_use.checked_at >= _CHECK_EACH_S:
             in_use.checked_at = time.monotonic()
-            RedisConnection(self.address, self.name)._check_server(in_use.node, timeout_s)  # noqa: SLF001 - our own class
-        return MasterCheck.SAME if known.id == in_use.node.id else MasterCheck.CHANGED
+            RedisConnection(self.address, self.name)._check_server(in_use.server, timeout_s)  # noqa: SLF001 - our own class
+        return MasterCheck.SAME if known.id == in_use.server.id else MasterCheck.CHANGED
 
-    def _check_server(self, node: RedisNode, timeout_s: float) -> None:
-        """Move the process to another server if `node` no longer serves and another one does. Closes this connection."""
+    def _check_server(self, server: RedisServer, timeout_s: float) -> None:
+        """Move the process to another server if `server` no longer serves and another one does. Closes this connection."""
         deadline = time.monotonic() + timeout_s
         try:
             with suppress(StoreUnavailable, StoreMisconfigured):  # with nowhere to go, the process stays
                 if not self.address.is_failover_list:
-                    self._connect_node(deadline)
+                    self._connect_standalone_or_cluster(deadline)
                     return
                 # Listed servers may hold different data, so a slow answer to this check is no reason to move.
-                self._handshake(node.endpoint, deadline, timeout_s)
+                self._handshake(server.endpoint, deadline, timeout_s)
                 if self.is_replica or self._try_write(deadline, timeout_s):
                     self._connect_listed(deadline)
         finally:
@@ -223,7 +226,7 @@ class RedisConnection(RedisTransport):
         """
         while True:
             target = find_master(self.address, deadline)
-            self._master = RedisNode(target, id="")
+            self._master = RedisServer(target, id="")
             began = time.monotonic()
             try:
                 role = self._handshake(target, deadline, max((deadline - began) / 3, _HANDSHAKE_MIN_S)).role
@@ -250,9 +253,9 @@ class RedisConnection(RedisTransport):
 
         If none does, connect to the first master that has answered, which still serves reads.
         """
-        search = NodeSearch(self._nodes, deadline)
-        if self._in_use.node is not None:
-            search.prefer(self._in_use.node.endpoint)
+        search = ServerSearch(self._servers, deadline)
+        if self._in_use.server is not None:
+            search.prefer(self._in_use.server.endpoint)
 
         read_only: list[Endpoint] = []
         for target in search:
@@ -266,7 +269,7 @@ class RedisConnection(RedisTransport):
                 continue
 
             if refusal is None:
-                self._use(RedisNode(target, id=self.where))
+                self._use(RedisServer(target, id=self.where))
                 return
             search.note_failure(target, translate_error(refusal, self.where))
             read_only.append(target)
@@ -274,13 +277,13 @@ class RedisConnection(RedisTransport):
         if not read_only or time.monotonic() >= deadline:
             raise search.error("no server of the failover list is available")
         self._handshake(read_only[0], deadline, search.share_s())
-        self._use(RedisNode(read_only[0], id=self.where))
+        self._use(RedisServer(read_only[0], id=self.where))
 
-    def _connect_node(self, deadline: float) -> None:
-        """Connect to the standalone server, or to the cluster node that holds the app's keys and serves them."""
-        search = NodeSearch(self._nodes, deadline)
-        in_use = self._in_use.node
-        if in_use is not None and not self._nodes.has_failed_lately(in_use.endpoint):
+    def _connect_standalone_or_cluster(self, deadline: float) -> None:
+        """Connect to the standalone server, or to the server of the cluster that holds the app's keys and serves them."""
+        search = ServerSearch(self._servers, deadline)
+        in_use = self._in_use.server
+        if in_use is not None and not self._servers.has_failed_lately(in_use.endpoint):
             search.prefer(in_use.endpoint)
         if self.redirect is not None:
             search.refer(self.redirect)
@@ -288,7 +291,7 @@ class RedisConnection(RedisTransport):
 
         for target in search:
             try:
-                if self._try_node(target, search, deadline):
+                if self._try_cluster_server(target, search, deadline):
                     return
             except StoreUnavailable as exc:
                 search.note_failure(target, exc)
@@ -296,14 +299,14 @@ class RedisConnection(RedisTransport):
                 if not search.is_only_remembered(target):
                     raise
                 search.note_failure(target, exc)  # the endpoint may have passed to somebody else's server
-        raise search.error("no node of the cluster serves the app's keys")
+        raise search.error("no server of the cluster serves the app's keys")
 
-    def _try_node(self, target: Endpoint, search: NodeSearch, deadline: float) -> bool:
-        """Connect to a node and return whether it serves the app's keys. If it names their owner, that is tried next."""
+    def _try_cluster_server(self, target: Endpoint, search: ServerSearch, deadline: float) -> bool:
+        """Connect to a server and return whether it serves the app's keys. A server that it names is tried next."""
         share_s = search.share_s()
         if self._handshake(target, deadline, share_s).mode != "cluster":
-            if target not in self._nodes.seeds:  # it is not in the URL, so it is known only as a node of a cluster
-                raise StoreUnavailable(f"{self.where} is no longer a cluster node")
+            if target not in self._servers.seeds:  # it is not in the URL, so it is known only as a server of a cluster
+                raise StoreUnavailable(f"{self.where} is no longer part of a cluster")
             # A hash tag in the keys is harmless on a standalone server.
             self.mode = "standalone"
             self._master = None
@@ -313,34 +316,34 @@ class RedisConnection(RedisTransport):
         commands = (("CLUSTER", "SLOTS"), ("CLUSTER", "MYID"), self._empty_write())
         slots, own_id, written = self._exchange_setup(commands, deadline, share_s)
         check_replies([slots, own_id], self.where)
-        node = RedisNode(target, own_id.decode())
-        self._nodes.check_identity(node)
+        server = RedisServer(target, own_id.decode())
+        self._servers.check_identity(server)
 
         view = parse_slots(slots, slot, target[0])
-        self._nodes.add(view.ids)
-        if view.owner is None:
+        self._servers.add(view.ids)
+        if view.master is None:
             raise StoreUnavailable(
-                f"{self.where} knows no node for the app's keys (slot {slot}); the cluster is incomplete"
+                f"{self.where} knows no server for the app's keys (slot {slot}); the cluster is incomplete"
             )
-        if view.owner.id != node.id:
-            search.refer(view.owner.endpoint)
+        if view.master.id != server.id:
+            search.refer(view.master.endpoint)
             return False
 
         # A master that is cut off from the majority still claims its slots.
         if isinstance(written, ServerError) and written.code == "CLUSTERDOWN":
             raise translate_error(written, self.where)
 
-        self._nodes.replace(view.ids)
+        self._servers.replace(view.ids)
         self.mode = "cluster"
-        self._use(node)
+        self._use(server)
         return True
 
-    def _use(self, node: RedisNode) -> None:
+    def _use(self, server: RedisServer) -> None:
         """Make the server of this connection that of the whole process."""
-        self._master = node
-        self._in_use.node = node
+        self._master = server
+        self._in_use.server = server
         self._in_use.checked_at = time.monotonic()
-        self._nodes.note_success(node.endpoint)
+        self._servers.note_success(server.endpoint)
 
     def _empty_write(self) -> Command:
         """Return a write that changes nothing, and that is allowed at ``maxmemory``."""

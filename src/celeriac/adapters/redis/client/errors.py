@@ -34,10 +34,10 @@ _UNAVAILABLE = {
     "READONLY": "it is a replica now, or was made read-only; the next attempt reconnects to the master",
     "LOADING": "it is loading its data after a start; try again",
     "MASTERDOWN": "it is a replica that has lost its master; try again",
-    "CLUSTERDOWN": "the cluster is incomplete, or this node is cut off from most others; try again",
-    "TRYAGAIN": "the keys are being moved to another node of the cluster; try again",
-    "MOVED": "the keys belong to another node of the cluster now; the next attempt uses that node",
-    "ASK": "the keys are being moved to another node of the cluster; try again",
+    "CLUSTERDOWN": "the cluster is incomplete, or this server is cut off from most others; try again",
+    "TRYAGAIN": "the keys are being moved to another server of the cluster; try again",
+    "MOVED": "the keys belong to another server of the cluster now; the next attempt uses that server",
+    "ASK": "the keys are being moved to another server of the cluster; try again",
     "BUSY": "it is busy running a script; try again, or end that script with SCRIPT KILL",
     "MISCONF": "it cannot save its data and so refuses writes; check its log and its disk",
     "NOREPLICAS": "too few replicas are connected to it (min-replicas-to-write); try again when they are back",
@@ -46,7 +46,7 @@ _UNAVAILABLE = {
     "UNBLOCKED": "a blocking read was interrupted because it became a replica or the key was moved",
     "EXECABORT": "it aborted a transaction after refusing one of its commands",
     "NOMASTERLINK": "it is a replica that has lost its master; try again",
-    "IOERR": "it could not reach another node; try again",
+    "IOERR": "it could not reach another server; try again",
 }
 _MISCONFIGURED = {
     "NOAUTH": "it requires a password; use redis://:password@host or redis://user:password@host",

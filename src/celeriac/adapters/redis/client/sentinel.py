@@ -17,7 +17,7 @@ from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.base.locks import ConnectionLock
 from celeriac.adapters.redis.client.errors import check_replies, connection_error
-from celeriac.adapters.redis.client.nodes import Endpoint, NodeSearch, RedisNode, known_nodes
+from celeriac.adapters.redis.client.servers import Endpoint, RedisServer, ServerSearch, known_servers
 from celeriac.adapters.redis.client.transport import NOTHING, Command, RedisTransport, hello_command, pack
 from celeriac.adapters.redis.client.url import RedisAddress
 
@@ -166,8 +166,8 @@ def find_master(address: RedisAddress, deadline: float) -> Endpoint:
         StoreUnavailable: No sentinel provided the master.
         StoreMisconfigured: Every sentinel denied access or does not know the master name.
     """
-    sentinels = known_nodes(address)
-    search = NodeSearch(sentinels, deadline)
+    sentinels = known_servers(address)
+    search = ServerSearch(sentinels, deadline)
     reports: list[_Report] = []
     for sentinel in search:
         timeout_s = search.share_s()
@@ -197,7 +197,7 @@ def find_master(address: RedisAddress, deadline: float) -> Endpoint:
 
 def is_master_confirmed(address: RedisAddress, master: Endpoint, timeout_s: float) -> bool:
     """Return whether one random sentinel names this master."""
-    sentinels = known_nodes(address)
+    sentinels = known_servers(address)
     candidates = [each for each in sentinels.in_order() if not sentinels.has_failed_lately(each)]
     if not candidates:
         return False
@@ -209,7 +209,7 @@ def is_master_confirmed(address: RedisAddress, master: Endpoint, timeout_s: floa
         return False
 
 
-def _no_master_error(address: RedisAddress, search: NodeSearch) -> Exception:
+def _no_master_error(address: RedisAddress, search: ServerSearch) -> Exception:
     errors = search.errors
     summary = f"no sentinel could provide the master {address.master_name!r}"
     if errors and all(isinstance(exc, StoreMisconfigured) for exc in errors):
@@ -240,15 +240,15 @@ def _query_sentinel(address: RedisAddress, sentinel: Endpoint, timeout_s: float)
 
     ids: dict[Endpoint, str] = {}
     if isinstance(others, list) and isinstance(own_id, bytes):
-        known_nodes(address).check_identity(RedisNode(sentinel, own_id.decode()))
+        known_servers(address).check_identity(RedisServer(sentinel, own_id.decode()))
         ids = dict(map(_parse_sentinel, others))
         ids[sentinel] = own_id.decode()
     return _Report(master=(where[0].decode(), int(where[1])), epoch=_number(info, b"config-epoch"), sentinel_ids=ids)
 
 
-def _parse_sentinel(reply: Any) -> RedisNode:
+def _parse_sentinel(reply: Any) -> RedisServer:
     fields = _fields(reply)
-    return RedisNode((fields[b"ip"].decode(), _number(fields, b"port")), fields[b"runid"].decode())
+    return RedisServer((fields[b"ip"].decode(), _number(fields, b"port")), fields[b"runid"].decode())
 
 
 def _fields(reply: Any) -> dict[bytes, bytes]:

@@ -24,8 +24,8 @@ from celeriac.adapters.redis.client.url import RedisAddress
 # A connection used this recently is assumed alive, because checking costs as much as a small command.
 _TRUST_S = 0.02
 # Sentinels take about ten seconds to demote a former master that comes back.
-_SUSPECT_FOR_S = 12.0
-_SUSPECT_CHECK_S = 1.0
+_WARY_FOR_S = 12.0
+_WARY_CHECK_S = 1.0
 _MASTER_CHECK_S = 3.0
 # Pause after no sentinel replied, because each unanswered query costs a timeout.
 _SENTINEL_BACKOFF_S = 30.0
@@ -68,7 +68,7 @@ class SharedRedisConnection:
         # Matched by text, because Redis 6.2 reports these errors under another code when a script raises them.
         codes = NOT_SERVING if address.is_failover_list else _NOT_MASTER
         self._is_reason_to_leave = re.compile("|".join(f"{code} " for code in codes)).search
-        self._suspect_until = 0.0
+        self._wary_until = 0.0
         """Until this monotonic time, the master is checked often and thoroughly. A connect or a slow reply sets it."""
         self._check_at = 0.0
         """The monotonic time of the next check whether another server has become the master."""
@@ -226,7 +226,7 @@ class SharedRedisConnection:
         done_at = time.monotonic()
         self._used_at = done_at
         if done_at - now > SLOW_S:
-            self._suspect_until = done_at + _SUSPECT_FOR_S
+            self._wary_until = done_at + _WARY_FOR_S
             self._check_at = 0.0
         return replies
 
@@ -292,8 +292,8 @@ class SharedRedisConnection:
         conn.connect(_time_left(deadline))
         self.generation += 1
         now = time.monotonic()
-        self._suspect_until = now + _SUSPECT_FOR_S
-        self._check_at = now + _SUSPECT_CHECK_S
+        self._wary_until = now + _WARY_FOR_S
+        self._check_at = now + _WARY_CHECK_S
 
         try:
             for hook in self._hooks:
@@ -313,10 +313,10 @@ class SharedRedisConnection:
         # Without Sentinel, `check_master` limits its own requests, so it can be called every time.
         if now < self._check_at and self.address.master_name:
             return False
-        is_suspect = now < self._suspect_until
-        check = self.conn.check_master(thoroughly=is_suspect, timeout_s=(deadline - now) / 2)
-        if is_suspect:
-            self._check_at = now + _SUSPECT_CHECK_S
+        is_wary = now < self._wary_until
+        check = self.conn.check_master(thoroughly=is_wary, timeout_s=(deadline - now) / 2)
+        if is_wary:
+            self._check_at = now + _WARY_CHECK_S
         elif check is MasterCheck.UNKNOWN:
             self._check_at = now + _SENTINEL_BACKOFF_S
         else:
@@ -343,10 +343,10 @@ class SharedRedisConnection:
         return replies
 
     def _follow_redirect(self, commands: Sequence[Command], replies: list[Any], deadline: float) -> list[Any]:
-        """Resend the redirected commands, or the whole transaction, to the node that the error names.
+        """Resend the redirected commands, or the whole transaction, to the server that the error names.
 
         While a slot is being moved (ASK), scripts and transactions keep their errors. The server checks only the keys
-        that a script declares, so on the new node it would create keys that are still on the old one.
+        that a script declares, so on the new server it would create keys that are still on the old one.
         """
         conn = self.conn
         errors = [reply for reply in replies if type(reply) is ServerError and reply.code in _REDIRECTED]
@@ -367,7 +367,7 @@ class SharedRedisConnection:
             if not again:
                 return replies
             sent = [each for i in again for each in (("ASKING",), commands[i])]
-            answers = conn.run_on_node(target, sent, _time_left(deadline))[1::2]
+            answers = conn.run_on_server(target, sent, _time_left(deadline))[1::2]
         else:
             conn.close()
             conn.redirect = target

@@ -3,7 +3,7 @@
 Supported schemes are redis://, rediss://, valkey://, valkeys://, redis+socket://, unix:// and sentinel://. Query
 parameters are transport options.
 
-A URL may name several servers, separated by semicolons. These are the sentinels with sentinel://, and the nodes of a
+A URL may name several servers, separated by semicolons. These are the sentinels with sentinel://, and the servers of a
 cluster with the option ``cluster``. Otherwise they are a *failover list*: independent servers, used one at a time.
 """
 
@@ -35,7 +35,7 @@ DEFAULT_PORT = 6379
 SENTINEL_PORT = 26379
 DEFAULT_TIMEOUT_S = 5.0
 CLUSTER_PREFIX = "{celeriac}:"
-"""Default key prefix on a cluster. Its hash tag keeps all keys on one node."""
+"""Default key prefix on a cluster. Its hash tag keeps all keys on one server."""
 _REPLICA_WAIT_MAX_S = 1.6
 _REPLICA_WAITS_PER_LEASE = 4
 """A thread that renews a lease may have to wait for replicas in between, and must still be in time."""
@@ -53,7 +53,7 @@ class RedisAddress(Struct, frozen=True, kw_only=True):
     """The location of a Redis server (or of its sentinels) and the connection settings. `repr` shows no secrets."""
 
     endpoints: tuple[tuple[str, int], ...] = ()
-    """Host and port of the server, of the servers of a failover list, of cluster nodes, or of the sentinels."""
+    """Host and port of the server, of the servers of a failover list or a cluster, or of the sentinels."""
     logins: tuple[tuple[str, str], ...] = ()
     """For a failover list, the user and password of each endpoint. Otherwise empty."""
     unix_path: str = ""
@@ -141,8 +141,8 @@ def _parse_option(name: str, text: str) -> Any:
         with suppress(StoreMisconfigured):  # fanout_prefix may also be a template
             return parse_flag(name, text)
     if name == "priority_steps":
-        steps = text.split(",")
-        return [int(step) for step in steps] if all(step.isdecimal() for step in steps) else text
+        levels = text.split(",")
+        return [int(level) for level in levels] if all(level.isdecimal() for level in levels) else text
     return text
 
 
@@ -300,7 +300,7 @@ def _prefix(merged: Mapping[str, Any]) -> str:
         raise StoreMisconfigured("global_keyprefix: expected a string")
     if parse_flag("cluster", merged.get("cluster")) and not hash_tag(prefix):
         raise StoreMisconfigured(
-            f"global_keyprefix={prefix!r} has no hash tag: a cluster needs one to keep all keys on one node; "
+            f"global_keyprefix={prefix!r} has no hash tag: a cluster needs one to keep all keys on one server; "
             f"use for example {{{prefix.rstrip(':_-.')}}}:"
         )
     return prefix

@@ -5,8 +5,8 @@ redis.call('ZREM', KEYS[1], '') -- a server at maxmemory allows this write, and 
 local now = server_time()
 local revoked_at = string.format('%.6f', now)
 local until_at = string.format('%.6f', now + tonumber(ARGV[1]))
-for place = 2, #ARGV do
-  redis.call('ZADD', KEYS[1], 'GT', until_at, ARGV[place])
-  redis.call('HSET', KEYS[2], ARGV[place], revoked_at)
+for at = 2, #ARGV do
+  redis.call('ZADD', KEYS[1], 'GT', until_at, ARGV[at])
+  redis.call('HSET', KEYS[2], ARGV[at], revoked_at)
 end
 return #ARGV - 1

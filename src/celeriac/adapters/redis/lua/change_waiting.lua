@@ -2,7 +2,7 @@
 -- KEYS: the prefix of Celeriac's own keys; the list, the due set or the ready messages of the lanes.
 -- ARGV: for a list, the distances from its front between which the messages are, for a due set -1 twice, and for
 -- lanes -2 twice; 1 to make them ready; the queue; 1 to put delayed ones into their list; and for each message:
--- its envelope, member or entry, the new envelope or '', the new queue, its list and its step.
+-- its envelope, member or entry, the new envelope or '', the new queue, its list and its level.
 -- Returns the positions of the messages that were changed.
 --@include envelopes
 --@include maxmemory
@@ -34,7 +34,7 @@ local lists = {}
 local left = {}
 local shift = 0 -- the messages that were pushed to the front of the same list
 for at = 6, #ARGV, 5 do
-  local old, new, queue, list, step = unpack(ARGV, at, at + 4)
+  local old, new, queue, list, level = unpack(ARGV, at, at + 4)
   local score = is_due_set and redis.call('ZSCORE', source, old)
   if score or indexes[old] or (is_lanes and redis.call('HEXISTS', source, old) == 1) then
     local old_entry = old
@@ -53,18 +53,18 @@ for at = 6, #ARGV, 5 do
       redis.call('HSET', source, old, new)
     elseif new ~= '' then
       if makes_ready then
-        local was_pushed = requeue(own, list, queue, step, new)
+        local was_pushed = requeue(own, list, queue, level, new)
         if was_pushed and list == source and not entry then
           shift = shift + 1
         end
       elseif score and not moves_to_list then
-        put_due(own, queue, step, new, score)
+        put_due(own, queue, level, new, score)
       elseif entry and is_plain_high(entry) then
         push_high(own, list, queue, (as_last(own, new)))
       elseif entry then
         send_to_lane(own, queue, new, server_time())
       elseif is_bad_key(redis.pcall('LPUSH', list, new), list) then
-        put_due(own, queue, step, new, server_time() + RETRY_DELAY)
+        put_due(own, queue, level, new, server_time() + RETRY_DELAY)
       end
       lists[list] = true
     end

@@ -39,8 +39,8 @@ local has_own_keys = redis.call('EXISTS', own_results, marker, failures) > 0
 if has_own_keys and redis.call('EXISTS', own_results, marker) > 0 then
   return {1, all_of(own_results), redis.call('GET', saved) or ''}
 end
-local claimant = redis.call('GET', claim)
-if claimant == 'done' then
+local dispatch_state = redis.call('GET', dispatch)
+if dispatch_state == 'done' then
   return {-1}
 end
 
@@ -93,7 +93,7 @@ if not wanted or stored < wanted + more then
   end
   return {0}
 end
-if claimant then
+if dispatch_state then
   return {-1}
 end
 -- Read first: a short lifetime can end at once.
@@ -118,5 +118,5 @@ redis.call('DEL', extra, size, counted)
 if lifetime_s ~= '0' then
   redis.call('EXPIRE', saved, lifetime_s + 1) -- rounded up, so that it outlasts `own_results`
 end
-redis.call('SET', claim, 'done', 'EX', 300)
+redis.call('SET', dispatch, 'done', 'EX', 300)
 return {1, entries, saved_group}

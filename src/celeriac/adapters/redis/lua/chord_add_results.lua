@@ -51,7 +51,7 @@ if redis.call('EXISTS', unpack(markers)) > 0 then
   end
   return refused
 end
-if redis.call('EXISTS', claim) == 1 then
+if redis.call('EXISTS', dispatch) == 1 then
   return refused
 end
 

@@ -1,9 +1,10 @@
 -- Functions on the failures of a chord, for inclusion in scripts with these KEYS: results (zset or list), extra (number),
--- size (number), counted (set), claim, saved group; and Celeriac's own hash `failures`; and, for all chords together,
--- `failed_chords` (zset of their `saved` keys, by time) and `failed_bytes` (hash of their sizes, with the sum in '').
--- That hash has the entry of each failed member of `counted`. If the chord has failed, `extra` is increased by one, and
--- the field 'completed_by' names the member that completed it ('' once that member's own failure is withdrawn).
-local results, extra, size, counted, claim, saved, failures, failed_chords, failed_bytes = unpack(KEYS)
+-- size (number), counted (set), dispatch state, saved group; and Celeriac's own hash `failures`; and, for all chords
+-- together, `failed_chords` (zset of their `saved` keys, by time) and `failed_bytes` (hash of their sizes, with the sum
+-- in ''). That hash has the entry of each failed member of `counted`. If the chord has failed, `extra` is increased by
+-- one, and the field 'completed_by' names the member that completed it ('' once that member's own failure is
+-- withdrawn).
+local results, extra, size, counted, dispatch, saved, failures, failed_chords, failed_bytes = unpack(KEYS)
 -- The longest time in seconds for which one of the failures can be retried. If the server has evicted it, 30 days apply.
 local longest = failures .. '-keep'
 
@@ -22,7 +23,7 @@ local function uncount_failed(chord)
   return bytes
 end
 
--- Remove a member's result if it is a failure. The last failure ends the hold.
+-- Remove a member's result if it is a failure. The last failure reopens the chord.
 local function withdraw(member)
   local entry = redis.call('HGET', failures, member)
   if not entry then

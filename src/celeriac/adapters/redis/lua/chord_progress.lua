@@ -3,7 +3,7 @@
 -- Returns {counted tasks, all tasks}, or {} if the chord is not registered or has completed for good.
 --@include chord_failures
 local wanted = tonumber(redis.call('GET', size) or '')
-if not wanted or redis.call('GET', claim) == 'done' then
+if not wanted or redis.call('GET', dispatch) == 'done' then
   return {}
 end
 local added = tonumber(redis.call('GET', extra) or 0) - redis.call('HEXISTS', failures, 'completed_by')

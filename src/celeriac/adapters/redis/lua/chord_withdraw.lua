@@ -9,7 +9,7 @@ allow_at_maxmemory(failures)
 local completed_by = redis.call('HGET', failures, 'completed_by')
 local total = redis.call('HLEN', failures) - (completed_by and 1 or 0)
 -- Celery's workers shorten the lifetimes of the keys that they know, and a server may evict any one.
-if redis.call('EXISTS', size) == 0 or redis.call('EXISTS', claim) == 1 then
+if redis.call('EXISTS', size) == 0 or redis.call('EXISTS', dispatch) == 1 then
   return {}
 end
 if (total > 0 and redis.call('EXISTS', results) == 0) or (completed_by and redis.call('EXISTS', extra) == 0) then

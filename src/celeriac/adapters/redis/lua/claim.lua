@@ -4,14 +4,14 @@
 local FRESH_PLAIN = '{"celeriac": [1, null, 0, 0, 0], "b' -- the beginning of a new message without a lane
 local PLACEHOLDER_START = '{"celeriac_placeholder": ' -- as in placeholder.lua
 local MANY_CLAIMS = 48
--- The maximum number of messages examined per step, even if none is due, because a script blocks the server. A
+-- The maximum number of messages examined per request, even if none is due, because a script blocks the server. A
 -- connection that blocks on a list with messages left wakes immediately.
 local EXAMINED_MAX = 2000
--- A step claims no more once its messages have this many bytes. Each is copied several times, which is much slower when
--- the copies do not fit in the CPU's cache or in memory that the server already has.
+-- A request claims no more once its messages have this many bytes. Each is copied several times, which is much slower
+-- when the copies do not fit in the CPU's cache or in memory that the server already has.
 local BYTES_MAX = 1500000
 
--- A server that dies while writing its append-only file may keep the first part of a step and replay it at a later
+-- A server that dies while writing its append-only file may keep the first part of a request and replay it at a later
 -- start (see docs/adr/0004). A removal by position would then hit other messages. So messages are removed from their
 -- lists last, when nothing is left to truncate. Before Redis 7, reading the end of a long list is slow, so they are
 -- popped at once.
@@ -104,23 +104,23 @@ local function belongs_to_lane(queue, raw)
   return entry and (not is_plain_high(entry) or redis.call('EXISTS', OWN .. 'turns:+:' .. queue) == 1)
 end
 
--- Claim these envelopes of one queue and step, and move those that are not due yet to the due set. `entries` has the
--- entry of each that comes from a lane. Return the fields and values for `lanes-held`. A placeholder is dropped.
-local function claim(position, step, raws, entries)
+-- Claim these envelopes of one queue and level, and move those that are not due yet to the due set. `entries` has the
+-- entry of each that comes from a lane. Return the fields and values for `lanes-locked`. A placeholder is dropped.
+local function claim(position, level, raws, entries)
   local queue = queues[position]
   local tag_start = 'celeriac:' .. owner .. ':'
-  local tag_end = ':' .. string.format('%d', step) .. ':' .. queue
+  local tag_end = ':' .. string.format('%d', level) .. ':' .. queue
   local ending = value_end(queue)
   local values = {}
   local claimed = 0
-  local held = entries and {}
+  local locked = entries and {}
   for index = 1, #raws do
     local raw = raws[index]
     local entry = entries and entries[index]
     local is_rare = not entry and string.sub(raw, 1, 35) ~= FRESH_PLAIN
     local due_at = is_rare and due_of(raw)
     if due_at and due_at > now then
-      put_due(OWN, queue, step, raw, due_at)
+      put_due(OWN, queue, level, raw, due_at)
       first_due[position] = math.min(due_at, first_due[position] or due_at)
     elseif is_rare and belongs_to_lane(queue, raw) then
       to_lane(OWN, queue, raw, (entry_of(raw)))
@@ -134,8 +134,8 @@ local function claim(position, step, raws, entries)
       values[2 * claimed - 1] = tag
       values[2 * claimed] = '[' .. raw .. ending
       if entry and is_ordered(entry) then
-        held[#held + 1] = entry
-        held[#held + 1] = 'claimed ' .. tag
+        locked[#locked + 1] = entry
+        locked[#locked + 1] = 'claimed ' .. tag
       end
       if any_cancelled then
         find_cancellations(raw)
@@ -159,15 +159,15 @@ local function claim(position, step, raws, entries)
       redis.call('ZREM', INDEX, long_member)
     end
     redis.call('HSET', UNACKED, unpack(values))
-    runs[#runs + 1] = step
+    runs[#runs + 1] = level
     runs[#runs + 1] = position
     runs[#runs + 1] = claimed
   end
-  return held
+  return locked
 end
 
 -- Claim from one list until it is empty or there is no room. Return whether its key exists.
-local function claim_list(position, step, list)
+local function claim_list(position, level, list)
   local exists = false
   local wanted = room()
   while wanted > 0 do
@@ -177,7 +177,7 @@ local function claim_list(position, step, list)
     end
     exists = exists or #raws > 0
     examined = examined + #raws
-    claim(position, step, raws)
+    claim(position, level, raws)
     wanted = #raws == wanted and room() or 0
   end
   return exists
@@ -206,7 +206,7 @@ local function inspect_queues()
     if may_have_own and not is_paused then
       is_unsorted = not collect_high(OWN, queue)
     end
-    if is_unsorted then -- its oldest urgent messages are still in the list, and the next step goes on
+    if is_unsorted then -- its oldest urgent messages are still in the list, and the next request goes on
       wake_at(position, now)
     elseif not is_paused then
       open[#open + 1] = position
@@ -214,7 +214,7 @@ local function inspect_queues()
     if not (is_paused or is_plain or is_unsorted) then
       local first_at = first_due_at(OWN, queue)
       if first_at and first_at <= now and not has_offered(queue) then
-        first_at = select(2, promote(PREFIX, OWN, SEP, STEPS, queue, now, limit))
+        first_at = select(2, promote(PREFIX, OWN, SEP, LEVELS, queue, now, limit))
         may_have_own = may_have_own or redis.call('EXISTS', OWN .. 'lanes:' .. queue) == 1
       end
       first_due[position] = first_at or nil
@@ -231,12 +231,12 @@ local function inspect_queues()
   end
 end
 
--- Claim from the lanes and lists of the open queues, by priority step.
+-- Claim from the lanes and lists of the open queues, by level.
 local function claim_queues()
   local lists = {}
-  for _, step in ipairs(STEPS) do
+  for _, level in ipairs(LEVELS) do
     for _, position in ipairs(open) do
-      lists[#lists + 1] = list_key(PREFIX, SEP, queues[position], step)
+      lists[#lists + 1] = list_key(PREFIX, SEP, queues[position], level)
     end
   end
   -- Usually the lists are empty, and one EXISTS for all is cheaper than one read per list.
@@ -248,7 +248,7 @@ local function claim_queues()
   end
   for _, position in ipairs(has_lanes and open or {}) do
     if has_lanes[position] and #envelopes < limit then
-      claim_lanes(position, STEPS[1], '+', nil)
+      claim_lanes(position, LEVELS[1], '+', nil)
     end
   end
   for at, list in ipairs(lists) do
@@ -256,9 +256,9 @@ local function claim_queues()
       break
     end
     local position = open[(at - 1) % #open + 1]
-    local step = STEPS[math.ceil(at / #open)]
-    local took_turns = has_lanes and has_lanes[position] and claim_lanes(position, step, tostring(step), list)
-    if not took_turns and filled > 0 and claim_list(position, step, list) then
+    local level = LEVELS[math.ceil(at / #open)]
+    local took_turns = has_lanes and has_lanes[position] and claim_lanes(position, level, tostring(level), list)
+    if not took_turns and filled > 0 and claim_list(position, level, list) then
       filled = filled - 1
     end
   end
@@ -272,19 +272,19 @@ if inbox then
   if any_paused and redis.call('SISMEMBER', OWN .. 'paused', inbox_queue) == 1 then
     empty_inbox()
     due = {POLL_LATER, '0'}
-    return step_reply()
+    return build_reply()
   end
   inbox_items = redis.call('LRANGE', inbox_key, 0, CHUNK - 1)
   if #inbox_items == 0 then
-    return step_reply()
+    return build_reply()
   end
   if #inbox_items == 1 and is_listable(entry_of(inbox_items[1])) then
     -- No connection can block on a list that shows the backlog of a limit, so producers are asked for wakeups.
     empty_inbox()
-    redis.pcall('SADD', OWN .. 'polled-lists', list_key(PREFIX, SEP, inbox_queue, inbox_step))
+    redis.pcall('SADD', OWN .. 'polled-lists', list_key(PREFIX, SEP, inbox_queue, inbox_level))
     redis.pcall('EXPIRE', OWN .. 'polled-lists', 30)
     due = {POLL_LATER, AWAIT_WAKEUPS}
-    return step_reply()
+    return build_reply()
   end
   local last_key = string.format('%d', key_before + limit + #inbox_items)
   redis.call('HSET', OWNER_KEY, 'last_key', last_key, 'last_wait', string.format('%d', number))
@@ -303,7 +303,7 @@ if inbox then
       position = at
     end
   end
-  claim(position, inbox_step, inbox_items)
+  claim(position, inbox_level, inbox_items)
 end
 if inbox and has_lanes then
   is_cut_short = true -- the request is too old to know which lanes are skipped
@@ -320,19 +320,19 @@ end
 
 if defers_wakeups and (has_lanes or next(woken)) then
 --@include idle_consumers
-  -- Wake other consumers for the lanes that this step has freed and not claimed itself.
+  -- Wake other consumers for the lanes that this request has freed and not claimed itself.
   for queue in pairs(woken) do
-    if has_turns(OWN, queue, STEPS) then
+    if has_turns(OWN, queue, LEVELS) then
       wake_for_lanes(OWN, queue)
     end
   end
   for position in pairs(has_lanes or {}) do
     local queue = queues[position]
-    if take_over_wakeup(OWN, queue, STEPS) then
+    if take_over_wakeup(OWN, queue, LEVELS) then
       if #envelopes < limit then
         wake_for_lanes(OWN, queue) -- the next consumer may skip the same lanes
       else
-        wake_idle(OWN, queue, 2) -- with two successors for each, a burst reaches all consumers in a few steps
+        wake_idle(OWN, queue, 2) -- with two successors for each, a burst reaches all consumers in a few requests
       end
     end
   end
@@ -348,7 +348,7 @@ if idle_notice and #envelopes < limit then
 end
 
 if #envelopes > 0 then
-  -- Shorten a long idle lease. This also applies to a connection that began to wait while claims were still held.
+  -- Shorten a long idle lease. This also applies to a connection that began to wait while claims were still unacked.
   if lease_end and tonumber(lease_end) > now + lease_s then
     redis.call('ZADD', LEASES, string.format('%.6f', now + lease_s), owner)
   end

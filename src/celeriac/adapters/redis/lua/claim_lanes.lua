@@ -1,22 +1,22 @@
--- Part of claim.lua: claims from the list and the lanes of a queue in one priority step.
--- Two sides alternate. The keyed side has the fair lanes, which take turns. The plain side has the list (in the step +,
--- the lane \/) and, in ORDERED_STEP, the ordered lanes; its oldest message goes first.
--- The lease owner's hash says which side is next, 'plain' or 'keyed', in two fields:
+-- Part of claim.lua: claims from the list and the lanes of a queue in one level.
+-- Two sides alternate. The keyed side has the fair lanes, which take turns. The plain side has the list (in the level
+-- +, the lane \/) and, in ORDERED_LEVEL, the ordered lanes; its oldest message goes first. The lease owner's hash says
+-- which side is next, 'plain' or 'keyed', in two fields:
 --   side:<key of the turns>        the side that was not served last
 --   given-back:<key of the turns>  the side of the first message that was handed back since, which overrides that
 
--- The maximum number of skipped lanes that a step passes.
+-- The maximum number of skipped lanes that a request passes.
 local PASSED_MAX = 20000
 local passed = 0
 
-local ORDERED_DIGIT = tostring(STEPS[1]) -- the step in which ordered lanes are stored
+local ORDERED_DIGIT = tostring(LEVELS[1]) -- the level in which ordered lanes are stored
 local PLAIN_HIGH = '\\/ f' -- the member of the turns for the lane \/
 
--- Return the first `wanted` lanes between two negative places that are not skipped, and their places. The floors do not
--- cover such places, so a skipped lane goes to the back of the turns.
+-- Return the first `wanted` lanes between two negative order numbers that are not skipped, and their order numbers. The
+-- floors do not cover such order numbers, so a skipped lane goes to the back of the turns.
 local function first_between(turns, low, high, wanted)
   local members = {}
-  local places = {}
+  local orders = {}
   while #members < wanted and passed < PASSED_MAX do
     local count = wanted - #members
     local reply = call_or_repair('ZRANGEBYSCORE', turns, low, high, 'WITHSCORES', 'LIMIT', #members, count)
@@ -26,14 +26,14 @@ local function first_between(turns, low, high, wanted)
         passed = passed + 1
       else
         members[#members + 1] = reply[at]
-        places[#places + 1] = tonumber(reply[at + 1])
+        orders[#orders + 1] = tonumber(reply[at + 1])
       end
     end
     if #reply < 2 * count then
       break
     end
   end
-  return members, places
+  return members, orders
 end
 
 -- Return the next `wanted` lanes in turn that are not skipped. The caller must end the turn of each.
@@ -77,19 +77,19 @@ local function next_turns(turns, wanted)
   return found
 end
 
--- Return whether a message of the list was sent before the ordered one with this place. The delivery tag of Celeriac's
--- senders has the time. Other messages, and those from a clock that is ahead, alternate with ordered ones.
-local function is_older(raw, place)
+-- Return whether a message of the list was sent before the ordered one with this order number. The delivery tag of
+-- Celeriac's senders has the time. Other messages, and those from a clock that is ahead, alternate with ordered ones.
+local function is_older(raw, order)
   local _, tag_at = string.find(raw, '"delivery_tag": "', 1, true)
   local digits = tag_at and string.match(raw, '^%x+%-(%x+)', tag_at + 1)
   local sent_us = digits and #digits == 13 and tonumber(digits, 16)
   if sent_us and sent_us <= now * 1e6 then
-    return BY_AGE + sent_us <= place
+    return BY_AGE + sent_us <= order
   end
   return redis.call('HINCRBY', OWNER_KEY, 'alternations', 1) % 2 == 1
 end
 
--- Return the first `count` ordered lanes that belong to this step, and their places.
+-- Return the first `count` ordered lanes that belong to this level, and their order numbers.
 local function oldest_ordered(round, count)
   if not round.ordered_turns then
     return {}, {}
@@ -110,7 +110,7 @@ end
 -- Return up to `share` envelopes of the list and entries of ordered lanes, the oldest first, and whether more may be left.
 local function read_by_age(round, share)
   local list = round.list
-  local members, places = oldest_ordered(round, share)
+  local members, orders = oldest_ordered(round, share)
   local before = read_counts[list] or 0
   local waiting = members[1] and redis.pcall('LRANGE', list, -before - share, -before - 1) or {}
   local items = {}
@@ -118,7 +118,7 @@ local function read_by_age(round, share)
   local from_lanes = 0
   while #items < share and from_lanes < #members do
     local raw = waiting[#waiting - from_list]
-    if raw and is_older(raw, places[from_lanes + 1]) then
+    if raw and is_older(raw, orders[from_lanes + 1]) then
       from_list = from_list + 1
       items[#items + 1] = raw
     else
@@ -134,16 +134,16 @@ local function read_by_age(round, share)
   return items, #items == share or #members == share
 end
 
--- The same for the step +, in which the lane \/ stands for the list.
+-- The same for the level +, in which the lane \/ stands for the list.
 local function read_high_by_age(round, share)
-  local members, places = oldest_ordered(round, share)
+  local members, orders = oldest_ordered(round, share)
   local waiting = first_entries(OWN, round.queue, PLAIN_HIGH, '+', string.format('%d', share + 1))
   local items = {}
   local from_high = 0
   local from_lanes = 0
   while #items < share and (from_high < #waiting or from_lanes < #members) do
     local entry = waiting[from_high + 1]
-    if entry and BY_AGE + tonumber(position_in(entry), 16) <= (places[from_lanes + 1] or math.huge) then
+    if entry and BY_AGE + tonumber(position_in(entry), 16) <= (orders[from_lanes + 1] or math.huge) then
       from_high = from_high + 1
       round.is_entry[entry] = true
       items[#items + 1] = entry
@@ -189,9 +189,9 @@ local function read_shares(round, members, share)
     end
   end
   local items = {}
-  for place = 1, longest do
+  for nth = 1, longest do
     for at = 1, #members do
-      items[#items + 1] = shares[at][place]
+      items[#items + 1] = shares[at][nth]
     end
   end
   return items
@@ -269,9 +269,9 @@ local function claim_round(round, wanted)
     end
   end
   examined = examined + math.max(#items, lane_count + #round.served_ordered)
-  local held = claim(round.position, round.step, raws, entry_at)
-  if held[1] then
-    call_or_repair('HSET', OWN .. 'lanes-held:' .. queue, unpack(held))
+  local locked = claim(round.position, round.level, raws, entry_at)
+  if locked[1] then
+    call_or_repair('HSET', OWN .. 'lanes-locked:' .. queue, unpack(locked))
   end
   in_chunks('ZADD', round.turns, round.back)
   in_chunks('HDEL', ready, entries)
@@ -281,14 +281,14 @@ local function claim_round(round, wanted)
   return true
 end
 
--- Return false if no lane has a turn. The caller then reads the list alone. `digit` is the step as it stands in entries,
--- and `list` is nil for the step +.
-claim_lanes = function(position, step, digit, list)
+-- Return false if no lane has a turn. The caller then reads the list alone. `digit` is the level as it stands in
+-- entries, and `list` is nil for the level +.
+claim_lanes = function(position, level, digit, list)
   local queue = queues[position]
   local turns = OWN .. 'turns:' .. digit .. ':' .. queue
-  local round = {position = position, queue = queue, step = step, digit = digit, list = list, turns = turns}
+  local round = {position = position, queue = queue, level = level, digit = digit, list = list, turns = turns}
   local ordered_turns = OWN .. 'turns:' .. ORDERED_DIGIT .. ':' .. queue
-  if digit == ORDERED_STEP and call_or_repair('ZCOUNT', ordered_turns, '-inf', BY_AGE_END) > 0 then
+  if digit == ORDERED_LEVEL and call_or_repair('ZCOUNT', ordered_turns, '-inf', BY_AGE_END) > 0 then
     round.ordered_turns = ordered_turns
   end
   if call_or_repair('ZCARD', turns) == 0 and not round.ordered_turns then

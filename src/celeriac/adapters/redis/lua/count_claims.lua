@@ -7,8 +7,8 @@ local registry = KEYS[1]
 local index = KEYS[2]
 local limit = tonumber(ARGV[3])
 local wanted = {}
-for place = 4, #ARGV do
-  wanted[ARGV[place]] = true
+for at = 4, #ARGV do
+  wanted[ARGV[at]] = true
 end
 local tags = redis.call('ZRANGE', index, ARGV[1], ARGV[2])
 local counts = {}

@@ -8,20 +8,20 @@ local queue = ARGV[1]
 local limit = tonumber(ARGV[2])
 local index = own .. 'lanes:' .. queue
 local ready = own .. 'lanes-ready:' .. queue
-local HELD_READ_MAX = 5000
+local LOCKED_READ_MAX = 5000
 
 -- The entries of an ordered lane include those that are claimed, delayed or parked. If there are too many to read, only
 -- the first entry of a lane is checked.
-local held = {}
-local reads_held = redis.call('HLEN', own .. 'lanes-held:' .. queue) <= HELD_READ_MAX
-for _, entry in ipairs(reads_held and redis.call('HKEYS', own .. 'lanes-held:' .. queue) or {}) do
+local locked = {}
+local reads_locked = redis.call('HLEN', own .. 'lanes-locked:' .. queue) <= LOCKED_READ_MAX
+for _, entry in ipairs(reads_locked and redis.call('HKEYS', own .. 'lanes-locked:' .. queue) or {}) do
   local name = string.match(entry, '^%S*')
-  held[name] = (held[name] or 0) + 1
+  locked[name] = (locked[name] or 0) + 1
 end
 
 local lanes = longest_lanes(index)
 for _, lane in ipairs(lanes) do
-  lane.count = lane.count - (held[lane.name] or 0)
+  lane.count = lane.count - (locked[lane.name] or 0)
 end
 local listed = add_listed(lanes, KEYS[2], '')
 
@@ -31,7 +31,7 @@ for at = 1, math.min(#lanes, limit) do
   if lane.count > 0 then
     local entry = redis.call('ZRANGEBYLEX', index, '[' .. lane.name .. ' ', '+', 'LIMIT', 0, 1)[1]
     local first = lane.listed or redis.call('HGET', ready, entry)
-    result[#result + 1] = {lane.name, (first or reads_held) and lane.count or lane.count - 1, first or ''}
+    result[#result + 1] = {lane.name, (first or reads_locked) and lane.count or lane.count - 1, first or ''}
   end
 end
 return result

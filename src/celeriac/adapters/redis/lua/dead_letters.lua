@@ -1,6 +1,6 @@
 -- Storage of dead letters and parked messages. Every key begins with `own`: the global prefix and "celeriac:1:".
 --   dead-letters           hash    number -> header, newline, raw envelope; the header is a JSON array:
---                                  [queue, step, task id, task, reason, parked 0|1, deliveries, crashes]
+--                                  [queue, level, task id, task, reason, parked 0|1, deliveries, crashes]
 --   dead-letters:ids       hash    task id -> the number of its dead letter, or '' if it has several
 --   dead-letters-of:<id>   set     the numbers of a task id that has several
 --   dead-letters:sequence  string  the last number issued; numbers have 16 digits, so that they sort as text
@@ -76,7 +76,7 @@ local function unindex_letter(own, number)
 end
 
 -- Store an envelope as a letter. `now` is the server's time in seconds. `letter` has the fields of `BuryVerdict` in
--- step.py. Without `letter.index`, the message is parked.
+-- lease_scripts.py. Without `letter.index`, the message is parked.
 local function bury(own, now, letter, raw)
   local queue = letter.queue
   local id = letter.task_id
@@ -90,7 +90,7 @@ local function bury(own, now, letter, raw)
   end
   local number = string.format('%016d', last)
   local header = cjson.encode({
-    queue, letter.step, id, task, letter.reason, parked and 1 or 0, letter.deliveries, letter.crashes,
+    queue, letter.level, id, task, letter.reason, parked and 1 or 0, letter.deliveries, letter.crashes,
   })
   call_or_repair('HSET', own .. 'dead-letters', number, header .. '\n' .. raw)
   local other = call_or_repair('HGET', own .. 'dead-letters:ids', id)
@@ -111,9 +111,9 @@ local function bury(own, now, letter, raw)
   end
   call_or_repair('SADD', own .. 'queues', queue)
   local entry = entry_of(raw)
-  if entry and is_ordered(entry) and call_or_repair('HEXISTS', own .. 'lanes-held:' .. queue, entry) == 1 then
+  if entry and is_ordered(entry) and call_or_repair('HEXISTS', own .. 'lanes-locked:' .. queue, entry) == 1 then
     if parked then
-      hold_lane(own, queue, entry, 'parked ' .. number)
+      lock_lane(own, queue, entry, 'parked ' .. number)
     else
       leave_lane(own, queue, entry)
     end
@@ -136,7 +136,7 @@ local function header_of(dead_letter)
   if not (cut and is_valid and type(row) == 'table' and type(row[1]) == 'string' and type(row[3]) == 'string') then
     return nil
   end
-  return {queue = row[1], step = row[2], task_id = row[3], task = row[4], is_parked = row[6] == 1, deliveries = row[7]}, cut
+  return {queue = row[1], level = row[2], task_id = row[3], task = row[4], is_parked = row[6] == 1, deliveries = row[7]}, cut
 end
 
 -- Remove a dead letter from all keys. Return its header (a table) and raw envelope, or nil if it does not exist. With

@@ -1,7 +1,8 @@
 -- Count the messages of a queue. Claims are not counted, and the lists are not inspected for delayed messages.
--- KEYS: the prefix of Celeriac's own keys; the global prefix. ARGV: the queue; the priority separator; the steps.
+-- KEYS: the prefix of Celeriac's own keys; the global prefix. ARGV: the queue; the priority separator; the levels.
 -- Returns the counts of due, not yet due, dead and parked messages, 1 if paused, the count of unclaimed messages in
--- inboxes and of ready ones in lanes, the count of failures, that of placeholders, and then the length of each step's list.
+-- inboxes and of ready ones in lanes, the count of failures, that of placeholders, and then the length of each level's
+-- list.
 --@include clock
 --@include envelopes
 --@include placeholder
@@ -12,8 +13,8 @@ local sep = ARGV[2]
 local at = string.format('%.6f', server_time())
 local in_inboxes = 0
 for _, owner in ipairs(redis.call('ZRANGE', own .. 'leases', 0, -1)) do
-  for place = 3, #ARGV do
-    in_inboxes = in_inboxes + redis.call('LLEN', own .. 'inbox:' .. owner .. ':' .. ARGV[place] .. ':' .. queue)
+  for nth = 3, #ARGV do
+    in_inboxes = in_inboxes + redis.call('LLEN', own .. 'inbox:' .. owner .. ':' .. ARGV[nth] .. ':' .. queue)
   end
 end
 local result = {
@@ -26,7 +27,7 @@ local result = {
   tonumber(redis.call('HGET', own .. 'index:totals', 'queue:' .. queue) or 0),
   count_placeholder(list_key(prefix, sep, queue, ARGV[3]), queue),
 }
-for place = 3, #ARGV do
-  result[#result + 1] = redis.call('LLEN', list_key(prefix, sep, queue, ARGV[place]))
+for nth = 3, #ARGV do
+  result[#result + 1] = redis.call('LLEN', list_key(prefix, sep, queue, ARGV[nth]))
 end
 return result

@@ -106,12 +106,12 @@ local function id_of(raw)
   return type(found) == 'string' and found or ''
 end
 
--- Return the list key of a queue and priority step.
-local function list_key(prefix, sep, queue, step)
-  if (tonumber(step) or 0) == 0 then
+-- Return the list key of a queue and level.
+local function list_key(prefix, sep, queue, level)
+  if (tonumber(level) or 0) == 0 then
     return prefix .. queue
   end
-  return prefix .. queue .. sep .. string.format('%d', step)
+  return prefix .. queue .. sep .. string.format('%d', level)
 end
 
 -- Return the text that follows the envelope in the value of a Celeriac claim in Celery's registry.
@@ -125,16 +125,16 @@ local function envelope_of(value, queue)
 end
 
 -- Add an envelope to the queue's due set. Messages with the same due time keep their arrival order.
-local function put_due(own, queue, step, raw, at)
+local function put_due(own, queue, level, raw, at)
   local number = call_or_repair('INCR', own .. 'due-sequence')
   local score = string.format('%.6f', at)
   local entry = entry_of(raw)
   if entry then
     raw, entry = with_position(own, queue, raw, entry)
   end
-  call_or_repair('ZADD', own .. 'due:' .. queue, score, string.format('%016x %d ', number, step) .. raw)
+  call_or_repair('ZADD', own .. 'due:' .. queue, score, string.format('%016x %d ', number, level) .. raw)
   if entry and is_ordered(entry) then
-    hold_lane(own, queue, entry, string.format('delayed %s %x', score, number))
+    lock_lane(own, queue, entry, string.format('delayed %s %x', score, number))
   end
   if call_or_repair('ZADD', own .. 'next-due', 'LT', 'CH', score, queue) == 1 and entry then
     wake_for_lanes(own, queue) -- so that its consumers learn the due time
@@ -144,38 +144,38 @@ end
 
 -- Publish a message of a lane.
 local function send_to_lane(own, queue, raw, now)
-  local entry, _, step = entry_of(raw)
+  local entry, _, level = entry_of(raw)
   local at = read_marker(raw)
   if at and at > now then
-    put_due(own, queue, tonumber(step) or 0, raw, at)
+    put_due(own, queue, tonumber(level) or 0, raw, at)
   else
     to_lane(own, queue, raw, entry)
   end
 end
 
--- Return the place of an envelope, or nil, and the index of the last byte before it. A message that was put into its
--- list from the front has a place, and a list's front is sorted by them (see docs/adr/0035).
-local function place_of(raw)
-  local field, place = string.match(string.sub(raw, -40), '(, "celeriac_place": (%-?%d+)})$')
-  return tonumber(place), #raw - (field and #field or 1)
+-- Return the order number of an envelope, or nil, and the index of the last byte before it. A message that was put into
+-- its list from the front has an order number, and a list's front is sorted by them (see docs/adr/0035).
+local function order_of(raw)
+  local field, order = string.match(string.sub(raw, -40), '(, "celeriac_order": (%-?%d+)})$')
+  return tonumber(order), #raw - (field and #field or 1)
 end
 
--- Return the envelope with this place. A value that is not a JSON object is returned unchanged.
-local function with_place(raw, place)
+-- Return the envelope with this order number. A value that is not a JSON object is returned unchanged.
+local function with_order(raw, order)
   if string.sub(raw, -1) ~= '}' or not string.find(raw, '^{%s*"') then
     return raw
   end
-  return string.sub(raw, 1, select(2, place_of(raw))) .. string.format(', "celeriac_place": %.0f}', place)
+  return string.sub(raw, 1, select(2, order_of(raw))) .. string.format(', "celeriac_order": %.0f}', order)
 end
 
 local is_collected = {} -- by queue, whether this script has found no message with the priority "high" in its list
 
 -- Publish a message with the priority "high" and no lane. It goes to the front of `list`, where Celery's workers see it,
--- and its place there keeps released messages behind it. `raw` must have its position.
+-- and its order number there keeps requeued messages behind it. `raw` must have its position.
 local function push_high(own, list, queue, raw)
   call_or_repair('SET', own .. 'high:' .. queue, list)
   is_collected[queue] = nil
-  if is_bad_key(redis.pcall('RPUSH', list, with_place(raw, BY_AGE)), list) then
+  if is_bad_key(redis.pcall('RPUSH', list, with_order(raw, BY_AGE)), list) then
     send_to_lane(own, queue, raw, server_time())
   end
 end
@@ -201,10 +201,10 @@ local function collect_high(own, queue)
   return false
 end
 
-local first_place = nil
+local first_order = nil
 
--- Return a message to its lane, or push it to the front of its list, with a place before all others: the negative time
--- in microseconds. Return false if that fails, for example because the key is not a list.
+-- Return a message to its lane, or push it to the front of its list, with an order number before all others: the
+-- negative time in microseconds. Return false if that fails, for example because the key is not a list.
 local function to_front(own, list, queue, raw)
   local entry = entry_of(raw)
   if entry then
@@ -212,28 +212,28 @@ local function to_front(own, list, queue, raw)
     return true
   end
   collect_high(own, queue) -- it would hide them
-  if not first_place then
+  if not first_order then
     local clock = redis.call('TIME')
-    first_place = -(clock[1] * 1000000 + clock[2])
+    first_order = -(clock[1] * 1000000 + clock[2])
   end
-  first_place = first_place - 1
-  return not is_bad_key(redis.pcall('RPUSH', list, with_place(raw, first_place)), list)
+  first_order = first_order - 1
+  return not is_bad_key(redis.pcall('RPUSH', list, with_order(raw, first_order)), list)
 end
 
--- Push a message to the front of `list`, its queue's list for `step`, and return true. If that fails, keep it in the due
--- set for another attempt and return false.
-local function requeue(own, list, queue, step, raw)
+-- Push a message to the front of `list`, its queue's list for `level`, and return true. If that fails, keep it in the
+-- due set for another attempt and return false.
+local function requeue(own, list, queue, level, raw)
   if to_front(own, list, queue, raw) then
     return true
   end
-  put_due(own, queue, step, raw, server_time() + RETRY_DELAY)
+  put_due(own, queue, level, raw, server_time() + RETRY_DELAY)
   return false
 end
 
--- Return the step if it is configured, otherwise 0, so that the message goes to a list that is consumed.
-local function known_step(steps, step)
-  for _, each in ipairs(steps) do
-    if tonumber(each) == tonumber(step) then
+-- Return the level if it is configured, otherwise 0, so that the message goes to a list that is consumed.
+local function known_level(levels, level)
+  for _, each in ipairs(levels) do
+    if tonumber(each) == tonumber(level) then
       return each
     end
   end
@@ -250,7 +250,7 @@ end
 -- Move due messages to their lanes or the front of their lists, earliest first. Return their number, and the next due
 -- time or false.
 -- A message that cannot be pushed is retried later. A malformed member is pushed as it is, and fails to decode there.
-local function promote(prefix, own, sep, steps, queue, now, limit)
+local function promote(prefix, own, sep, levels, queue, now, limit)
   local due = own .. 'due:' .. queue
   local first_at = first_due_at(own, queue)
   if not first_at or first_at > now then
@@ -260,8 +260,8 @@ local function promote(prefix, own, sep, steps, queue, now, limit)
   local members = redis.call('ZRANGEBYSCORE', due, '-inf', at_most, 'LIMIT', 0, limit)
   local moved = {}
   for at = #members, 1, -1 do
-    local step, raw = string.match(members[at], '^%x+ (%d) (.*)$')
-    if to_front(own, list_key(prefix, sep, queue, known_step(steps, step or 0)), queue, raw or members[at]) then
+    local level, raw = string.match(members[at], '^%x+ (%d) (.*)$')
+    if to_front(own, list_key(prefix, sep, queue, known_level(levels, level or 0)), queue, raw or members[at]) then
       moved[#moved + 1] = members[at]
     else
       redis.call('ZADD', due, string.format('%.6f', now + RETRY_DELAY), members[at])

@@ -12,8 +12,8 @@ for _, member in ipairs(expired) do
   local list, bindings, binding, queue = unpack(is_valid and type(decoded) == 'table' and decoded or {}, 1, 4)
   if type(list) == 'string' and type(bindings) == 'string' and type(binding) == 'string' then
     redis.call('DEL', list)
-    for place = 2, #ARGV do
-      redis.call('DEL', list .. ARGV[place])
+    for at = 2, #ARGV do
+      redis.call('DEL', list .. ARGV[at])
     end
     redis.pcall('SREM', bindings, binding)
     if type(queue) == 'string' then

@@ -66,14 +66,14 @@ if keys then
   -- Only Celeriac's claims have scores this far ahead. Known claims are refreshed before they drop out of this range.
   for _, tag in ipairs(redis.call('ZRANGEBYSCORE', INDEX, now + ahead - 150, now + ahead - RECENT_S)) do
     if string.sub(tag, 1, #tag_prefix) == tag_prefix then
-      local key, step, queue = string.match(tag, '^(%d+):(%d+):(.*)$', #tag_prefix + 1)
+      local key, level, queue = string.match(tag, '^(%d+):(%d+):(.*)$', #tag_prefix + 1)
       local value = key and not known[key] and redis.call('HGET', UNACKED, tag)
       if value then
         redis.call('ZREM', INDEX, tag)
         redis.call('HDEL', UNACKED, tag)
-        local list = list_key(PREFIX, SEP, queue, step)
+        local list = list_key(PREFIX, SEP, queue, level)
         local raw = envelope_of(value, queue)
-        requeue(OWN, list, queue, step, raw)
+        requeue(OWN, list, queue, level, raw)
         notify_pollers(OWN, list)
       end
     end

@@ -9,9 +9,9 @@ allow_at_maxmemory(own)
 
 -- Return the number and position of a group's first or last letter. A server that evicts keys may have dropped the
 -- letters and kept the index, so entries without a letter are removed on the way.
-local function end_of(key, place)
+local function end_of(key, at)
   while true do
-    local number, position = unpack(redis.call('ZRANGE', key, place, place, 'WITHSCORES'))
+    local number, position = unpack(redis.call('ZRANGE', key, at, at, 'WITHSCORES'))
     if not number or left == 0 or redis.call('HEXISTS', own .. 'dead-letters', number) == 1 then
       return number, position
     end

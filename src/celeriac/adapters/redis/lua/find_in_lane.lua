@@ -1,14 +1,14 @@
 --@include dead_letters
 --@include due_rank
 
--- Return the state of the message of an entry ("ready", or as in `lanes-held`), its envelope and its due time or
+-- Return the state of the message of an entry ("ready", or as in `lanes-locked`), its envelope and its due time or
 -- ''. Return nil if the message is not where it should be.
 local function find_in_lane(own, registry, queue, entry)
   local raw = call_or_repair('HGET', own .. 'lanes-ready:' .. queue, entry)
   if raw then
     return 'ready', raw, ''
   end
-  local state, where = string.match(call_or_repair('HGET', own .. 'lanes-held:' .. queue, entry) or '', '^(%a+) (.*)$')
+  local state, where = string.match(call_or_repair('HGET', own .. 'lanes-locked:' .. queue, entry) or '', '^(%a+) (.*)$')
   local score, digits = string.match(state == 'delayed' and where or '', '^(%S+) (%x+)$')
   if state == 'claimed' then
     local value = redis.call('HGET', registry, where)

@@ -5,10 +5,10 @@
 --@include lanes
 
 -- Return whether the first message of any lane is ready.
-local function has_turns(own, queue, steps)
+local function has_turns(own, queue, levels)
   local keys = {own .. 'turns:+:' .. queue}
-  for _, step in ipairs(steps) do
-    keys[#keys + 1] = own .. 'turns:' .. step .. ':' .. queue
+  for _, level in ipairs(levels) do
+    keys[#keys + 1] = own .. 'turns:' .. level .. ':' .. queue
   end
   return redis.call('EXISTS', unpack(keys)) > 0
 end
@@ -28,6 +28,6 @@ local function wake_idle(own, queue, count)
 end
 
 -- Take over a wakeup that went to only some consumers. Return whether the caller has to pass it on.
-local function take_over_wakeup(own, queue, steps)
-  return redis.pcall('SREM', own .. 'woken-queues', queue) == 1 and has_turns(own, queue, steps)
+local function take_over_wakeup(own, queue, levels)
+  return redis.pcall('SREM', own .. 'woken-queues', queue) == 1 and has_turns(own, queue, levels)
 end

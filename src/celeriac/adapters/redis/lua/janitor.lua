@@ -3,7 +3,7 @@
 -- ARGV: the janitor id; its term in milliseconds; the priority separator; the visibility timeout in seconds; the maximum
 -- number of messages to promote; the milliseconds without a sweep that mean an outage; the milliseconds that owners then
 -- have to renew their leases, or 0 if the caller is too new to know of an outage; the seconds for which the caller
--- would like to rest, or 0; the steps.
+-- would like to rest, or 0; the levels.
 -- If another process is the janitor, returns 0, the number of lease owners, 1 if tasks are parked, and the milliseconds
 -- until a sweep is needed. Otherwise returns 1, or 2 if the caller may rest; the same three values;
 -- some queues whose lanes to check; the numbers of overdue Celery claims, expired cancellations
@@ -42,7 +42,7 @@ end
 local now = server_time()
 local at = string.format('%.6f', now)
 local left = promote_max
-local steps = {unpack(ARGV, 9)}
+local levels = {unpack(ARGV, 9)}
 
 -- Return a command's reply, or `fallback` on error, so that one bad key does not stop the other checks.
 local function call_or(fallback, command, key, ...)
@@ -51,11 +51,11 @@ local function call_or(fallback, command, key, ...)
 end
 
 for _, queue in ipairs(call_or({}, 'ZRANGEBYSCORE', own .. 'next-due', '-inf', at, 'LIMIT', 0, 64)) do
-  local count, next_at = promote(prefix, own, sep, steps, queue, now, left)
+  local count, next_at = promote(prefix, own, sep, levels, queue, now, left)
   left = left - count
   if count > 0 then
-    for _, step in ipairs(steps) do
-      notify_pollers(own, list_key(prefix, sep, queue, step))
+    for _, level in ipairs(levels) do
+      notify_pollers(own, list_key(prefix, sep, queue, level))
     end
   elseif next_at then
     redis.call('ZADD', own .. 'next-due', string.format('%.6f', next_at), queue)
@@ -67,7 +67,7 @@ for _, queue in ipairs(call_or({}, 'ZRANGEBYSCORE', own .. 'next-due', '-inf', a
   end
 end
 for _, queue in ipairs(call_or({}, 'SMEMBERS', own .. 'woken-queues')) do
-  if take_over_wakeup(own, queue, steps) then
+  if take_over_wakeup(own, queue, levels) then
     wake_for_lanes(own, queue) -- the consumer that was woken may be frozen or dead
   end
 end

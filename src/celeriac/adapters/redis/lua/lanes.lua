@@ -1,18 +1,18 @@
 -- Storage of lanes (see docs/adr/0051). The envelope of a lane's message has an entry after its marker:
---   <lane> <f for fair or o for ordered><step> <position: 16 hex digits, all 0 until it is stored>
--- The step + comes before those of the lists, and is for the priority "high". Its messages without a lane are in the
+--   <lane> <f for fair or o for ordered><level> <position: 16 hex digits, all 0 until it is stored>
+-- The level + comes before those of the lists, and is for the priority "high". Its messages without a lane are in the
 -- lane \/, which no name gives.
 -- Every key begins with `own`: the global prefix and "celeriac:1:".
 --   lanes:<queue>         zset    the entries, all with the score 0, so that each lane is a range in delivery order. An
 --                                 entry of a fair lane is here while it is ready, one of an ordered lane until it ends.
 --   lanes-ready:<queue>   hash    entry -> envelope, for the ready messages
---   lanes-held:<queue>    hash    entry -> where any other message of an ordered lane is: "claimed <tag>",
+--   lanes-locked:<queue>  hash    entry -> where any other message of an ordered lane is: "claimed <tag>",
 --                                 "parked <number of the letter>" or "delayed <due time> <its digits in the due set>"
---   turns:<step>:<queue>  zset    "<lane> <f or o>" -> its place, for the lanes whose first message is ready. A place
---                                 is a number that grows, or negative: below BY_AGE_END for the ordered lanes and \/,
+--   turns:<level>:<queue> zset    "<lane> <f or o>" -> its order number, for the lanes whose first message is ready.
+--                                 That number grows, or is negative: below BY_AGE_END for the ordered lanes and \/,
 --                                 which count as plain, and above it for a turn that was given back.
 --   lanes-paused:<queue>  hash    paused lane -> its label. Such a lane has no turn.
---   high:<queue>          string  the key of the queue's first list, if its front may have messages with the step +,
+--   high:<queue>          string  the key of the queue's first list, if its front may have messages with the level +,
 --                                 or those that list_limited.lua has put there
 --   queues-with-lanes     set     the queues that may have lanes, for the janitor
 --   lanes-sequence        string  the last number issued as a position or turn: about the time in microseconds
@@ -20,7 +20,7 @@
 --@include bad_keys
 --@include clock
 
--- Added to a time in microseconds, these give the negative places in the turns.
+-- Added to a time in microseconds, these give the negative order numbers in the turns.
 local BY_AGE = -8e15
 local BY_AGE_END = '-4000000000000000'
 local GIVEN_BACK = -4e15
@@ -34,7 +34,7 @@ local lane_numbers_end = 0
 local woken = {}
 local defers_wakeups = false
 
--- Return the entry of an envelope, its lane's member in the turns, its step, and the index of its position; or nil.
+-- Return the entry of an envelope, its lane's member in the turns, its level, and the index of its position; or nil.
 local function entry_of(raw)
   return string.match(
     raw, '^{"celeriac": %[[^%]"]*%], "celeriac_lane": "(([!-~]+ [fo])([%d+]) ()%x%x%x%x%x%x%x%x%x%x%x%x%x%x%x%x)"'
@@ -77,30 +77,30 @@ local function wake_for_lanes(own, queue)
   redis.pcall('PUBLISH', own .. 'wakeup:' .. queue, '') -- ACL rules may forbid the channel
 end
 
--- Return the first `count` entries of a lane in one step.
-local function first_entries(own, queue, turn, step, count)
-  local lane = turn .. step
+-- Return the first `count` entries of a lane in one level.
+local function first_entries(own, queue, turn, level, count)
+  local lane = turn .. level
   return call_or_repair('ZRANGEBYLEX', own .. 'lanes:' .. queue, '[' .. lane, '(' .. lane .. '!', 'LIMIT', '0', count)
 end
 
 -- Give the lane of this entry a turn if its first message is ready, which `is_ready` may tell. Otherwise take its turn away.
 local function update_turn(own, queue, entry, is_ready)
   local turn = string.sub(entry, 1, -19)
-  local step = string.sub(entry, -18, -18)
-  local turns = own .. 'turns:' .. step .. ':' .. queue
-  local first = is_ready or first_entries(own, queue, turn, step, '1')[1]
+  local level = string.sub(entry, -18, -18)
+  local turns = own .. 'turns:' .. level .. ':' .. queue
+  local first = is_ready or first_entries(own, queue, turn, level, '1')[1]
   if not first or (is_ordered(entry) and call_or_repair('HEXISTS', own .. 'lanes-ready:' .. queue, first) == 0) then
     return call_or_repair('ZREM', turns, turn)
   elseif call_or_repair('HEXISTS', own .. 'lanes-paused:' .. queue, string.sub(turn, 1, -3)) == 1 then
     return call_or_repair('ZREM', turns, turn)
   end
-  local place = BY_AGE
+  local order = BY_AGE
   if is_ordered(entry) then
-    place = BY_AGE + tonumber(position_in(first), 16)
+    order = BY_AGE + tonumber(position_in(first), 16)
   elseif not is_plain_high(entry) then
-    place = next_lane_number(own)
+    order = next_lane_number(own)
   end
-  if call_or_repair('ZADD', turns, 'NX', string.format('%d', place), turn) == 1 then
+  if call_or_repair('ZADD', turns, 'NX', string.format('%d', order), turn) == 1 then
     if not (woken[queue] or defers_wakeups) then
       wake_for_lanes(own, queue)
     end
@@ -136,15 +136,15 @@ local function to_lane(own, queue, raw, entry)
     raw, entry = as_last(own, raw) -- another program has copied an envelope
   end
   if call_or_repair('ZADD', own .. 'lanes:' .. queue, '0', entry) == 0 then
-    call_or_repair('HDEL', own .. 'lanes-held:' .. queue, entry)
+    call_or_repair('HDEL', own .. 'lanes-locked:' .. queue, entry)
   end
   call_or_repair('SADD', own .. 'queues-with-lanes', queue)
   update_turn(own, queue, entry, not is_ordered(entry))
 end
 
 -- Record where a message of an ordered lane is. It holds up the messages behind it.
-local function hold_lane(own, queue, entry, where)
-  call_or_repair('HSET', own .. 'lanes-held:' .. queue, entry, where)
+local function lock_lane(own, queue, entry, where)
+  call_or_repair('HSET', own .. 'lanes-locked:' .. queue, entry, where)
   if call_or_repair('ZADD', own .. 'lanes:' .. queue, '0', entry) == 1 then
     call_or_repair('SADD', own .. 'queues-with-lanes', queue)
   end
@@ -153,7 +153,7 @@ end
 -- Remove a message from its lane, which lets the next one of an ordered lane start.
 local function leave_lane(own, queue, entry)
   if call_or_repair('ZREM', own .. 'lanes:' .. queue, entry) == 1 then
-    if call_or_repair('HDEL', own .. 'lanes-held:' .. queue, entry) == 0 then
+    if call_or_repair('HDEL', own .. 'lanes-locked:' .. queue, entry) == 0 then
       call_or_repair('HDEL', own .. 'lanes-ready:' .. queue, entry)
     end
     update_turn(own, queue, entry)

@@ -1,6 +1,6 @@
 -- Showing the backlog of a limit in its queue's first list, for the tools that read only the length of that list.
 -- This is for limits without a key, whose calls are sent to the list anyway. A message keeps its entry and its lane
--- keeps its turn, so `collect_high` returns it to its place before the next claim.
+-- keeps its turn, so `collect_high` returns it to its position before the next claim.
 --@include envelopes
 local LIMITS_SEARCHED_MAX = 20
 
@@ -44,7 +44,7 @@ local function list_limited(own, list, queue, most)
   for at = #entries, 1, -1 do
     local raw = call_or_repair('HGET', own .. 'lanes-ready:' .. queue, entries[at])
     if raw then
-      redis.call('RPUSH', list, with_place(raw, BY_AGE))
+      redis.call('RPUSH', list, with_order(raw, BY_AGE))
       redis.call('ZREM', own .. 'lanes:' .. queue, entries[at])
       redis.call('HDEL', own .. 'lanes-ready:' .. queue, entries[at])
     end

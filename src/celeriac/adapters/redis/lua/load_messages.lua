@@ -1,7 +1,7 @@
 -- Store messages from another store, each with a key. A message whose key exists is skipped.
 -- KEYS: the prefix of Celeriac's own keys.
 -- ARGV: the lifetime of the keys in milliseconds; and for each message: its key, its list, its envelope, the JSON of a
--- `BuryVerdict` with its queue and step, and the time of its burial, or '' if it waits.
+-- `BuryVerdict` with its queue and level, and the time of its burial, or '' if it waits.
 --@include dead_letters
 --@include wakeups
 
@@ -23,7 +23,7 @@ for at = 2, #ARGV, 5 do
     elseif entry_of(raw) then
       send_to_lane(own, letter.queue, raw, now)
     elseif due_at and due_at > now then
-      put_due(own, letter.queue, letter.step, raw, due_at)
+      put_due(own, letter.queue, letter.level, raw, due_at)
     else
       redis.call('LPUSH', list, raw)
       notify_pollers(own, list)

@@ -1,7 +1,7 @@
 -- Read which tasks the next messages of a queue are for, without changing anything (see `Backlog.next_tasks`).
 -- KEYS: the queue's due set; the entries of its lanes; their ready messages; its lists; its turns.
--- ARGV: the number of messages to read from each of these three places; the bytes at which to stop there; the number of
--- lists; the step of each of the turns.
+-- ARGV: the number of messages to read from each of these three sources; the bytes at which to stop there; the number
+-- of lists; the level of each of the turns.
 -- Returns the names as they stand in JSON, with '' for a message that has no such header.
 --@include envelopes
 local now = server_time()
@@ -79,9 +79,9 @@ local function next_entries()
     shares[at] = redis.call('ZRANGEBYLEX', KEYS[2], '[' .. lane, '(' .. lane .. '!', 'LIMIT', 0, share)
   end
   local entries = {}
-  for place = 1, share do
+  for nth = 1, share do
     for at = 1, #lanes do
-      entries[#entries + 1] = shares[at][place]
+      entries[#entries + 1] = shares[at][nth]
     end
   end
   return entries

@@ -5,17 +5,17 @@
 local due = KEYS[1]
 local entries = KEYS[2]
 local ready = KEYS[3]
-local held_key = KEYS[4]
+local locked_key = KEYS[4]
 local count = redis.call('ZCARD', due) + redis.call('HLEN', ready) - count_placeholder(KEYS[5], ARGV[2])
-for place = 5, 4 + ARGV[1] do
-  count = count + redis.call('LLEN', KEYS[place])
+for nth = 5, 4 + ARGV[1] do
+  count = count + redis.call('LLEN', KEYS[nth])
 end
-local held = redis.call('HGETALL', held_key)
+local locked = redis.call('HGETALL', locked_key)
 redis.call('UNLINK', unpack(KEYS))
-for at = 1, #held, 2 do
-  if not string.find(held[at + 1], '^delayed ') then -- a claimed or parked message stays first in its lane
-    redis.call('HSET', held_key, held[at], held[at + 1])
-    redis.call('ZADD', entries, 0, held[at])
+for at = 1, #locked, 2 do
+  if not string.find(locked[at + 1], '^delayed ') then -- a claimed or parked message stays first in its lane
+    redis.call('HSET', locked_key, locked[at], locked[at + 1])
+    redis.call('ZADD', entries, 0, locked[at])
   end
 end
 return count

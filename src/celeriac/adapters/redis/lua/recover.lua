@@ -1,7 +1,7 @@
 -- Find out the outcome of a request whose reply was lost, and requeue the messages that it claimed, which no worker has
 -- seen. The request is also fenced, so that it has no effect if it arrives late.
 --
--- ARGV: owner, slot, request number; for a blocked connection also the step and queue of its inbox, which is emptied.
+-- ARGV: owner, slot, request number; for a blocked connection also the level and queue of its inbox, which is emptied.
 -- Returns {1 if the request ran, otherwise 0; its stale positions, separated by spaces}.
 
 --@include envelopes
@@ -11,7 +11,7 @@ local OWN = PREFIX .. 'celeriac:1:'
 local owner = ARGV[1]
 local slot = ARGV[2]
 local number = tonumber(ARGV[3])
-local inbox_step = ARGV[4]
+local inbox_level = ARGV[4]
 local inbox_queue = ARGV[5]
 local OWNER_KEY = OWN .. 'owner:' .. owner
 
@@ -19,22 +19,22 @@ local OWNER_KEY = OWN .. 'owner:' .. owner
 local function requeue_claimed(key_before, queues, runs)
   local claims = {}
   for at = 1, #runs, 3 do
-    local step, position, count = unpack(runs, at, at + 2)
+    local level, position, count = unpack(runs, at, at + 2)
     local queue = queues[position]
     for _ = 1, count do
-      local tag = 'celeriac:' .. owner .. string.format(':%d:%d:', key_before + #claims + 1, step) .. queue
-      claims[#claims + 1] = {tag = tag, step = step, queue = queue}
+      local tag = 'celeriac:' .. owner .. string.format(':%d:%d:', key_before + #claims + 1, level) .. queue
+      claims[#claims + 1] = {tag = tag, level = level, queue = queue}
     end
   end
   for at = #claims, 1, -1 do
     local claim = claims[at]
     local value = redis.call('HGET', UNACKED, claim.tag)
     if value then
-      local list = list_key(PREFIX, SEP, claim.queue, claim.step)
+      local list = list_key(PREFIX, SEP, claim.queue, claim.level)
       local raw = envelope_of(value, claim.queue)
       redis.call('ZREM', INDEX, claim.tag)
       redis.call('HDEL', UNACKED, claim.tag)
-      requeue(OWN, list, claim.queue, claim.step, raw)
+      requeue(OWN, list, claim.queue, claim.level, raw)
     end
   end
 end
@@ -51,9 +51,9 @@ if last_claim then
     redis.call('HDEL', OWNER_KEY, 'claim:' .. slot)
   end
 end
-if inbox_step then
-  local inbox_key = OWN .. 'inbox:' .. owner .. ':' .. inbox_step .. ':' .. inbox_queue
-  local list = list_key(PREFIX, SEP, inbox_queue, inbox_step)
+if inbox_level then
+  local inbox_key = OWN .. 'inbox:' .. owner .. ':' .. inbox_level .. ':' .. inbox_queue
+  local list = list_key(PREFIX, SEP, inbox_queue, inbox_level)
   while type(redis.pcall('LMOVE', inbox_key, list, 'LEFT', 'RIGHT')) == 'string' do end
 end
 if slot == '0' and last_request and tonumber(last_request) == number then

@@ -30,15 +30,15 @@ local function choose(number)
     numbers[#numbers + 1] = number
   end
 end
-for place = 8, 7 + named do
-  local found = numbers_of(own, ARGV[place], 256)
+for nth = 8, 7 + named do
+  local found = numbers_of(own, ARGV[nth], 256)
   more = #found == 256 and 1 or more
   for _, number in ipairs(found) do
     choose(number)
   end
 end
-for place = 8 + named, #ARGV do
-  local found = redis.call('ZREVRANGE', own .. 'parked-task:' .. ARGV[place], 0, 255)
+for nth = 8 + named, #ARGV do
+  local found = redis.call('ZREVRANGE', own .. 'parked-task:' .. ARGV[nth], 0, 255)
   more = #found == 256 and 1 or more
   for _, number in ipairs(found) do
     choose(number)
@@ -59,16 +59,16 @@ for _, number in ipairs(numbers) do
       moved = moved + 1
       if what ~= 'drop' then
         local queue = header.queue
-        local step = header.step
+        local level = header.level
         local deliveries = header.deliveries
-        local list = list_key(prefix, sep, queue, step)
+        local list = list_key(prefix, sep, queue, level)
         -- A parked message keeps its run history.
         local _, _, _, history = read_marker(raw)
         raw = with_marker(raw, false, deliveries, 0, header.is_parked and history or 0)
         if not header.is_parked and entry_of(raw) then
           for_lanes[#for_lanes + 1] = {queue = queue, raw = raw}
         else
-          requeue(own, list, queue, step, raw)
+          requeue(own, list, queue, level, raw)
           notify_pollers(own, list)
         end
         if not seen[header.task_id] then

@@ -19,8 +19,8 @@ else
   local reply = redis.pcall(kind == 'due' and 'ZSCAN' or 'HSCAN', KEYS[2], from, 'COUNT', count)
   if reply[2] then -- otherwise the key has the wrong type and holds no messages
     on = reply[1]
-    for place = kind == 'due' and 1 or 2, #reply[2], 2 do
-      raws[#raws + 1] = reply[2][place]
+    for at = kind == 'due' and 1 or 2, #reply[2], 2 do
+      raws[#raws + 1] = reply[2][at]
     end
   end
 end

@@ -3,7 +3,7 @@
 -- KEYS: the prefix of Celeriac's own keys; the global prefix; Celery's claim registry; its index.
 -- ARGV: the owner; the priority separator; the maximum number of claims; the seconds for which its inboxes are still
 -- checked; the delay in seconds after a second crash; 1 to requeue into the due sets, which Celery's workers do not
--- read; the steps.
+-- read; the levels.
 -- Returns the number of messages requeued, and 1 if more remain.
 --@include clock
 --@include envelopes
@@ -19,7 +19,7 @@ local limit = tonumber(ARGV[3])
 local inbox_for_s = tonumber(ARGV[4])
 local crash_delay_s = tonumber(ARGV[5])
 local avoids_lists = ARGV[6] == '1'
-local steps = {unpack(ARGV, 7)}
+local levels = {unpack(ARGV, 7)}
 local now = server_time()
 local owner_key = own .. 'owner:' .. owner
 local lease_end = redis.call('ZSCORE', own .. 'leases', owner)
@@ -30,16 +30,16 @@ end
 allow_at_maxmemory(own)
 local requeued = 0
 for _, field in ipairs(redis.pcall('HKEYS', owner_key)) do
-  local step, queue = string.match(field, '^inbox:(%d+):(.*)$')
-  if step then
-    local inbox = own .. 'inbox:' .. owner .. ':' .. step .. ':' .. queue
-    local list = list_key(prefix, sep, queue, known_step(steps, step))
+  local level, queue = string.match(field, '^inbox:(%d+):(.*)$')
+  if level then
+    local inbox = own .. 'inbox:' .. owner .. ':' .. level .. ':' .. queue
+    local list = list_key(prefix, sep, queue, known_level(levels, level))
     while requeued < limit do
       local reply = avoids_lists or redis.pcall('LMOVE', inbox, list, 'LEFT', 'RIGHT')
       if avoids_lists or is_bad_key(reply, list) then
         local raw = redis.pcall('LPOP', inbox)
         if type(raw) == 'string' then
-          put_due(own, queue, known_step(steps, step), raw, avoids_lists and math.max(due_of(raw) or 0, now) or now + RETRY_DELAY)
+          put_due(own, queue, known_level(levels, level), raw, avoids_lists and math.max(due_of(raw) or 0, now) or now + RETRY_DELAY)
         end
         reply = type(raw) == 'string'
       end
@@ -71,17 +71,17 @@ local claims = {}
 -- workers.
 for _, tag in ipairs(redis.call('ZRANGEBYSCORE', index, string.format('%.6f', lease_end - 1000), '+inf')) do
   if string.sub(tag, 1, #begin) == begin then
-    local key, step, queue = string.match(tag, '^(%d+):(%d+):(.*)$', #begin + 1)
+    local key, level, queue = string.match(tag, '^(%d+):(%d+):(.*)$', #begin + 1)
     if key then -- otherwise the tag only looks like a claim
-      claims[#claims + 1] = {key = key, order = tonumber(key), step = known_step(steps, step), queue = queue, tag = tag}
+      claims[#claims + 1] = {key = key, order = tonumber(key), level = known_level(levels, level), queue = queue, tag = tag}
     end
   end
 end
 table.sort(claims, function(one, other) return one.order > other.order end)
-for place = 1, math.min(#claims, limit) do
-  local claim = claims[place]
+for at = 1, math.min(#claims, limit) do
+  local claim = claims[at]
   local key = claim.key
-  local step = claim.step
+  local level = claim.level
   local queue = claim.queue
   local tag = claim.tag
   local value = redis.call('HGET', registry, tag)
@@ -96,12 +96,12 @@ for place = 1, math.min(#claims, limit) do
     -- One more start, with the cause WORKER_LOST or HELD_BY_LOST_WORKER (see celeriac._core.model.marks.attempts).
     history = (math.floor(history / 16) + 1) * 16 + (running[key] and 1 or 2)
     raw = with_marker(raw, eta, deliveries + 1, crashes, history)
-    local list = list_key(prefix, sep, queue, step)
+    local list = list_key(prefix, sep, queue, level)
     if avoids_lists then
-      put_due(own, queue, step, raw, now - place * 1e-6) -- the oldest first
+      put_due(own, queue, level, raw, now - at * 1e-6) -- the oldest first
     elseif running[key] and crashes == 2 then
-      put_due(own, queue, step, raw, now + crash_delay_s)
-    elseif requeue(own, list, queue, step, raw) then
+      put_due(own, queue, level, raw, now + crash_delay_s)
+    elseif requeue(own, list, queue, level, raw) then
       notify_pollers(own, list)
     end
     requeued = requeued + 1

@@ -1,7 +1,7 @@
 -- Restore one overdue message, unless it has been acknowledged or claimed again in the meantime.
 -- KEYS: the prefix of Celeriac's own keys; the mutex; Celery's claim registry; its index; the destination lists.
 -- ARGV: the mutex token; the tag; the expected value; the visibility timeout in seconds; the envelope to push. If there is
--- no destination list, also the queue, step, task id, task name and reason of the dead letter that it becomes.
+-- no destination list, also the queue, level, task id, task name and reason of the dead letter that it becomes.
 -- Returns 1 if it was restored, otherwise 0.
 --@include clock
 --@include dead_letters
@@ -25,8 +25,8 @@ if
 then
   return 0
 end
-for place = 5, #KEYS do
-  local kind = redis.call('TYPE', KEYS[place])['ok']
+for at = 5, #KEYS do
+  local kind = redis.call('TYPE', KEYS[at])['ok']
   if kind ~= 'list' and kind ~= 'none' then
     -- The queue's key has the wrong type. Retry after another visibility timeout.
     redis.call('ZADD', index, now, tag)
@@ -35,12 +35,12 @@ for place = 5, #KEYS do
 end
 redis.call('ZREM', index, tag)
 redis.call('HDEL', registry, tag)
-for place = 5, #KEYS do
-  redis.call('RPUSH', KEYS[place], raw)
-  notify_pollers(own, KEYS[place])
+for at = 5, #KEYS do
+  redis.call('RPUSH', KEYS[at], raw)
+  notify_pollers(own, KEYS[at])
 end
 if #KEYS == 4 then
-  local queue, step, task_id, task, reason = unpack(ARGV, 6, 10)
+  local queue, level, task_id, task, reason = unpack(ARGV, 6, 10)
   local index_arguments = {
     group = 'mixed-dead',
     mixed_group = 'mixed-dead',
@@ -51,7 +51,7 @@ if #KEYS == 4 then
   }
   local letter = {
     queue = queue,
-    step = tonumber(step),
+    level = tonumber(level),
     task_id = task_id,
     task = task,
     reason = reason,

@@ -28,7 +28,7 @@ while first and redis.call('PUBLISH', first, 'turn') == 0 do
 end
 local members = redis.call('ZCARD', rotation)
 if action == 'leave' and members > 1 then
-  -- The caller may be full. With two successors for each, a burst reaches all consumers in a few steps.
+  -- The caller may be full. With two successors for each, a burst reaches all consumers in a few requests.
   local at = 1 + random % (members - 1)
   redis.call('PUBLISH', redis.call('ZRANGE', rotation, at, at)[1], 'help')
 end

@@ -1,14 +1,14 @@
--- One step of a lease owner: settle messages, store result records, publish follow-ups and claim the next messages.
+-- One request of a lease owner: settle messages, store result records, publish follow-ups and claim the next messages.
 --
--- celeriac.adapters.redis.lease_scripts prepends PREFIX, SEP, STEPS, UNACKED, INDEX, RESULT_DB, BROKER_DB, IS_CLUSTER and
--- ORDERED_STEP: the step of the turns, as text, in which this owner serves ordered lanes.
+-- celeriac.adapters.redis.lease_scripts prepends PREFIX, SEP, LEVELS, UNACKED, INDEX, RESULT_DB, BROKER_DB, IS_CLUSTER
+-- and ORDERED_LEVEL: the level of the turns, as text, in which this owner serves ordered lanes.
 -- ARGV[1] is the request, a msgpack array whose fields are named below. The records follow it, each as two arguments:
 -- key and value. Then come the follow-ups without a lane, each as three: position, list,
 -- envelope. A position is an index into `tags`, or 0 for a settlement without a receipt.
 -- Returns 'lost' if the owner's claims were reclaimed, 'skipped' if the owner must send all the lanes that it skips, or
--- the array that `step_reply` builds.
+-- the array that `build_reply` builds.
 
--- Each run creates the functions that it passes, so those that few steps need are included where they are used.
+-- Each run creates the functions that it passes, so those that few requests need are included where they are used.
 --@include envelopes
 --@include wakeups
 --@include maxmemory
@@ -21,7 +21,7 @@ local AWAIT_WAKEUPS = '1' -- after POLL_LATER: producers announce new messages o
 local request = cmsgpack.unpack(ARGV[1])
 local owner = request[1] -- the id of the lease owner
 local is_registered = request[2] -- whether the server must already know the owner
-local holds_claims = request[3]
+local has_claims = request[3]
 local lease_s = request[4]
 local slot = request[5] -- the connection: 0 for the one that settles, higher for those that wait
 local number = request[6] -- unique to this request
@@ -32,7 +32,7 @@ local last_record = 1 + #record_terms -- the index in ARGV at which the records 
 local replaceable = request[10] -- SHA-1 -> 1, for stored records that are known not to be a SUCCESS; or nil
 local queues = request[11]
 local requested = request[12] -- the maximum number of messages to claim; with 0, the due messages of `queues` are offered
-local inbox = request[13] -- {step, queue} of the waiting connection that makes the request, or nil
+local inbox = request[13] -- {level, queue} of the waiting connection that makes the request, or nil
 local last_known_key = request[14] -- the owner's, because a server may have lost its latest writes
 local skipped_change = request[15] -- the `change` of skipped_lanes.lua, or nil if the owner skips no lane
 local idle_notice = request[16] -- {channel, queues} for idle_consumers.lua, or nil
@@ -42,24 +42,24 @@ local LEASES = OWN .. 'leases'
 local OWNER_KEY = OWN .. 'owner:' .. owner
 local clock = redis.call('TIME')
 local now = tonumber(clock[1]) + tonumber(clock[2]) / 1e6
-local inbox_step = inbox and inbox[1]
+local inbox_level = inbox and inbox[1]
 local inbox_queue = inbox and inbox[2]
-local inbox_key = inbox and OWN .. 'inbox:' .. owner .. ':' .. inbox_step .. ':' .. inbox_queue
+local inbox_key = inbox and OWN .. 'inbox:' .. owner .. ':' .. inbox_level .. ':' .. inbox_queue
 -- An integer, because a small sorted set stores scores as text and parses fractions slowly.
 local claim_score = string.format('%d', now + math.max(300, lease_s * 3))
 
 local key_before = 0 -- the claim key that precedes that of the first envelope
 local stale = {} -- the positions of the tags that were no longer held
-local runs = {} -- {step, position in queues, count, ...} flat: the lists that the envelopes came from
+local runs = {} -- {level, position in queues, count, ...} flat: the lists that the envelopes came from
 local envelopes = {}
 local cancelled = {} -- {id, time as text} for each cancellation that one of the envelopes names
 local unsure = {} -- {index of a record, stored value, ...} flat: if there are any, nothing was settled or claimed
 local due = {} -- {position in queues, time as text, ...} flat: when the owner should claim again
 local last_wait = 0 -- the number of the owner's latest request in which a waiting connection has received a message
 
-local with_lanes = nil -- queue -> true, for those whose lanes this step may have changed
+local with_lanes = nil -- queue -> true, for those whose lanes this request may have changed
 
-local function step_reply()
+local function build_reply()
   return {key_before, stale, runs, envelopes, cancelled, unsure, due, last_wait, clock, bad_keys}
 end
 
@@ -73,7 +73,7 @@ end
 -- If a waiting connection makes the request, move the messages in its inbox back to their list.
 local function empty_inbox()
   if inbox then
-    local list = list_key(PREFIX, SEP, inbox_queue, inbox_step)
+    local list = list_key(PREFIX, SEP, inbox_queue, inbox_level)
     while type(redis.pcall('LMOVE', inbox_key, list, 'LEFT', 'RIGHT')) == 'string' do end
   end
 end
@@ -120,7 +120,7 @@ last_wait = tonumber(wait or 0)
 if fence and number <= tonumber(fence) then
   -- The request was abandoned and fenced by recover.lua before it arrived.
   empty_inbox()
-  return step_reply()
+  return build_reply()
 end
 
 local skip_key = nil
@@ -135,7 +135,7 @@ if skipped_change then
 end
 
 local limit = requested
-if not holds_claims then
+if not has_claims then
   -- An owner without claims may have let its lease expire, so it starts a new one here.
   if not lease_end or tonumber(lease_end) < now + lease_s * 0.75 then
     redis.call('ZADD', LEASES, string.format('%.6f', now + lease_s), owner)
@@ -170,7 +170,7 @@ if removed < #tags then
 end
 
 -- Records come first. A stored SUCCESS is never replaced, so if the script cannot read a stored record's state, nothing
--- is settled: the caller decodes that record and repeats the step.
+-- is settled: the caller decodes that record and repeats the request.
 if last_record > 1 then
 --@include records
   if RESULT_DB ~= BROKER_DB then
@@ -203,10 +203,10 @@ if #unsure > 0 then
       redis.call('ZADD', INDEX, claim_score, tag)
     end
   end
-  return step_reply()
+  return build_reply()
 end
 
--- A lane that is freed and claimed again in one step wakes nobody.
+-- A lane that is freed and claimed again in one request wakes nobody.
 defers_wakeups = limit > 0 and not inbox
 if #verdicts > 0 then
 --@include verdicts
@@ -231,7 +231,7 @@ end
 
 -- ------------------------------------------------------------------------------------------------ claim
 
-if limit > 0 or queues[1] then -- a step that only settles need not define these functions
+if limit > 0 or queues[1] then -- a request that only settles need not define these functions
 --@include timers
   if limit > 0 then
 --@include claim
@@ -240,7 +240,7 @@ if limit > 0 or queues[1] then -- a step that only settles need not define these
     empty_inbox()
     due = {POLL_LATER, '0'}
   elseif requested > 0 then
-    wake_at(1, now + 1) -- this step may be the answer to the only wakeup for a lane
+    wake_at(1, now + 1) -- this request may be the answer to the only wakeup for a lane
   else
     for position = 1, #queues do
       offer_due(position)
@@ -250,7 +250,7 @@ end
 if with_lanes then
 --@include list_limited
   for queue in pairs(with_lanes) do
-    list_limited(OWN, list_key(PREFIX, SEP, queue, STEPS[1]), queue, 1)
+    list_limited(OWN, list_key(PREFIX, SEP, queue, LEVELS[1]), queue, 1)
   end
 end
-return step_reply()
+return build_reply()

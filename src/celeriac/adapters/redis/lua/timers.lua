@@ -1,5 +1,6 @@
 -- Part of settle_and_claim.lua: which owner wakes up for the first delayed message of a queue. If all did, each delayed message would
--- cost every worker a claim. So the first owner whose step sees a due time keeps the timer for it, and no other is told.
+-- cost every worker a claim. So the first owner whose request sees a due time keeps the timer for it, and no other is
+-- told.
 --
 -- `timer:<queue>` has that time and that owner. The key soon expires, because the owner may be gone by a distant due
 -- time. The next claim then takes the timer as well, and so does the janitor.
@@ -28,9 +29,9 @@ local function has_offered(queue)
   elseif queue == inbox_queue then
     return true -- this owner may have become full since it began to wait, and then hands its message back
   end
-  for _, step in ipairs(STEPS) do
-    local raw = redis.pcall('LINDEX', list_key(PREFIX, SEP, queue, step), -1)
-    if type(raw) == 'string' and place_of(raw) then
+  for _, level in ipairs(LEVELS) do
+    local raw = redis.pcall('LINDEX', list_key(PREFIX, SEP, queue, level), -1)
+    if type(raw) == 'string' and order_of(raw) then
       return true
     end
   end
@@ -57,11 +58,11 @@ end
 local function offer_due(position)
   local queue = queues[position]
   local lists = {}
-  for at, step in ipairs(STEPS) do
-    lists[at] = list_key(PREFIX, SEP, queue, step)
+  for at, level in ipairs(LEVELS) do
+    lists[at] = list_key(PREFIX, SEP, queue, level)
   end
   if redis.pcall('EXISTS', unpack(lists)) == 0 then
-    local count, next_at = promote(PREFIX, OWN, SEP, STEPS, queue, now, CHUNK)
+    local count, next_at = promote(PREFIX, OWN, SEP, LEVELS, queue, now, CHUNK)
     if count == 0 then
       return next_at and take_timer(position, next_at)
     end

@@ -1,12 +1,12 @@
 -- Part of settle_and_claim.lua: the settlements that need more than the removal of their claim. Each verdict is a table with a
--- `kind`, a `position` and a `queue`. The subclasses of `ScriptVerdict` in step.py describe the other fields.
+-- `kind`, a `position` and a `queue`. The subclasses of `ScriptVerdict` in lease_scripts.py describe the other fields.
 
--- A released message goes behind at most this many others, and this many bytes, because each of them is written again.
+-- A requeued message goes behind at most this many others, and this many bytes, because each of them is written again.
 local AHEAD_MAX = 4096
 local AHEAD_BYTES_MAX = 16000000
 
-local released_by_list = {}
-local given_back = {} -- by the key of some turns and a member, the place of its first message that was not started
+local requeued_by_list = {}
+local given_back = {} -- by the key of some turns and a member, the order number of its first message that was not started
 local sides_given_back = {} -- by the key of some turns, the side of the first such message (see claim_lanes.lua)
 
 local function note_listable(queue, entry)
@@ -22,19 +22,19 @@ local function claimed_envelope(verdict)
   return value and envelope_of(value, verdict.queue)
 end
 
--- Merge released messages into the front of their list, by place. Return false if the list cannot be written.
+-- Merge requeued messages into the front of their list, by order number. Return false if the list cannot be written.
 -- The list grows first and is then overwritten from the front, so that no prefix of these commands loses a message (see
 -- the note on append-only files in claim.lua).
-local function merge_by_place(list, released)
-  table.sort(released, function(one, other) return one.place < other.place end)
+local function merge_by_order(list, requeued)
+  table.sort(requeued, function(one, other) return one.order < other.order end)
   local merged = {}
   local ahead = 0
   local bytes = 0
   local raw = redis.pcall('LINDEX', list, -1)
   local is_open = not is_bad_key(raw, list)
-  for _, one in ipairs(released) do
+  for _, one in ipairs(requeued) do
     while is_open and raw and ahead < AHEAD_MAX and bytes < AHEAD_BYTES_MAX do
-      if (place_of(raw) or math.huge) >= one.place then
+      if (order_of(raw) or math.huge) >= one.order then
         break
       end
       merged[#merged + 1] = raw
@@ -44,34 +44,34 @@ local function merge_by_place(list, released)
     end
     merged[#merged + 1] = one.raw
   end
-  for at = #released, 1, -1 do
+  for at = #requeued, 1, -1 do
     is_open = is_open and not is_bad_key(redis.pcall('RPUSH', list, merged[at]), list)
   end
-  for at = #released + 1, #merged do
+  for at = #requeued + 1, #merged do
     is_open = is_open and not is_bad_key(redis.pcall('LSET', list, -at, merged[at]), list)
   end
   return is_open
 end
 
--- Note that the lane of a released message has not had its turn. The verdicts are in the order of their places.
+-- Note that the lane of a requeued message has not had its turn. The verdicts are sorted by order number.
 local function give_back_turn(verdict, raw)
-  local entry, member, step = entry_of(raw)
+  local entry, member, level = entry_of(raw)
   local is_keyed = entry and not is_ordered(entry) and not is_plain_high(entry)
   if not entry or is_ordered(entry) then
-    step = entry and ORDERED_STEP or verdict.step
+    level = entry and ORDERED_LEVEL or verdict.level
   end
-  local turns = OWN .. 'turns:' .. step .. ':' .. verdict.queue
+  local turns = OWN .. 'turns:' .. level .. ':' .. verdict.queue
   sides_given_back[turns] = sides_given_back[turns] or (is_keyed and 'keyed' or 'plain')
   given_back[turns] = given_back[turns] or {}
   if is_keyed then
-    given_back[turns][member] = given_back[turns][member] or verdict.place
+    given_back[turns][member] = given_back[turns][member] or verdict.order
   end
 end
 
--- Return a message to the due set or its lane, or collect it in `released_by_list`.
-local function release(verdict, raw)
+-- Return a message to the due set or its lane, or collect it in `requeued_by_list`.
+local function apply_requeue(verdict, raw)
   local queue = verdict.queue
-  local step = verdict.step
+  local level = verdict.level
   local entry = entry_of(raw)
   local eta = read_marker(raw)
   raw = with_marker(raw, eta, verdict.deliveries, verdict.crashes, verdict.history)
@@ -79,15 +79,15 @@ local function release(verdict, raw)
     give_back_turn(verdict, raw)
   end
   if verdict.after_s > 0 then
-    put_due(OWN, queue, step, raw, now + verdict.after_s)
+    put_due(OWN, queue, level, raw, now + verdict.after_s)
   elseif entry then
     to_lane(OWN, queue, raw, entry)
     note_listable(queue, entry)
   else
-    local list = list_key(PREFIX, SEP, queue, step)
-    local place = place_of(raw) or verdict.place
-    released_by_list[list] = released_by_list[list] or {}
-    table.insert(released_by_list[list], {raw = with_place(raw, place), place = place, queue = queue, step = step})
+    local list = list_key(PREFIX, SEP, queue, level)
+    local order = order_of(raw) or verdict.order
+    requeued_by_list[list] = requeued_by_list[list] or {}
+    table.insert(requeued_by_list[list], {raw = with_order(raw, order), order = order, queue = queue, level = level})
   end
 end
 
@@ -111,7 +111,7 @@ local function apply_verdict(verdict)
     note_listable(verdict.queue, (entry_of(verdict.envelope)))
     return send_to_lane(OWN, verdict.queue, verdict.envelope, now)
   elseif kind == 'high_follow_up' then
-    local list = list_key(PREFIX, SEP, verdict.queue, STEPS[1])
+    local list = list_key(PREFIX, SEP, verdict.queue, LEVELS[1])
     push_high(OWN, list, verdict.queue, (as_last(OWN, verdict.envelope)))
     return notify_pollers(OWN, list)
   end
@@ -120,10 +120,10 @@ local function apply_verdict(verdict)
     ack_ordered(verdict, raw)
   elseif not raw then
     return -- another program has deleted the message
-  elseif kind == 'release' then
-    release(verdict, raw)
+  elseif kind == 'requeue' then
+    apply_requeue(verdict, raw)
   elseif kind == 'delay' then
-    put_due(OWN, verdict.queue, verdict.step, raw, verdict.due_at)
+    put_due(OWN, verdict.queue, verdict.level, raw, verdict.due_at)
   elseif kind == 'bury' then
 --@include dead_letters
     bury(OWN, now, verdict, raw)
@@ -138,18 +138,18 @@ local function apply_verdicts()
       apply_verdict(verdict)
     end
   end
-  for list, released in pairs(released_by_list) do
-    if not merge_by_place(list, released) then
-      for _, one in ipairs(released) do
-        put_due(OWN, one.queue, one.step, one.raw, now + RETRY_DELAY)
+  for list, requeued in pairs(requeued_by_list) do
+    if not merge_by_order(list, requeued) then
+      for _, one in ipairs(requeued) do
+        put_due(OWN, one.queue, one.level, one.raw, now + RETRY_DELAY)
       end
     end
     notify_pollers(OWN, list)
   end
-  for turns, places in pairs(given_back) do
+  for turns, orders in pairs(given_back) do
     redis.call('HSETNX', OWNER_KEY, 'given-back:' .. turns, sides_given_back[turns])
-    for member, place in pairs(places) do
-      call_or_repair('ZADD', turns, 'XX', 'LT', string.format('%d', GIVEN_BACK + place), member)
+    for member, order in pairs(orders) do
+      call_or_repair('ZADD', turns, 'XX', 'LT', string.format('%d', GIVEN_BACK + order), member)
     end
   end
 end

@@ -8,9 +8,9 @@ if #ARGV > 2 * #KEYS then
   allow_at_maxmemory(ARGV[#ARGV])
 end
 local unsure = {}
-for place = 1, #KEYS do
-  if store_record(KEYS[place], ARGV[2 * place - 1], ARGV[2 * place]) == UNREADABLE then
-    unsure[#unsure + 1] = place - 1
+for at = 1, #KEYS do
+  if store_record(KEYS[at], ARGV[2 * at - 1], ARGV[2 * at]) == UNREADABLE then
+    unsure[#unsure + 1] = at - 1
   end
 end
 return unsure

@@ -94,7 +94,7 @@ def frequent_checks(monkeypatch):
 
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("fault", [RedisServer.kill, pytest.param(RedisServer.freeze, marks=pytest.mark.proof)])
-def test_a_cluster_is_still_found_when_the_only_node_in_its_url_is_lost(shard, fault):
+def test_a_cluster_is_still_found_when_the_only_server_in_its_url_is_lost(shard, fault):
     master, replica = shard
     with shared_at(master.url(cluster="true")) as shared:
         assert is_written(shared)
@@ -126,7 +126,7 @@ def send():
         pytest.param("-- worker_start=exec", marks=pytest.mark.proof),
     ],
 )
-def test_a_task_first_connects_to_a_cluster_after_the_only_node_in_the_url_is_lost(shard, tmp_path, request, option):
+def test_a_task_first_connects_to_a_cluster_after_the_only_server_in_the_url_is_lost(shard, tmp_path, request, option):
     master, replica = shard
     (tmp_path / "jobs.py").write_text(_JOBS)
     worker = Worker(tmp_path, "-c", "1", *option.split(), environment={"CELERY_BROKER_URL": master.url(cluster="true")})
@@ -189,7 +189,7 @@ def test_with_publish_replicas_a_waiting_consumer_gets_no_claim_that_a_replica_l
 
 
 @pytest.mark.usefixtures("frequent_checks")
-def test_requests_and_subscriptions_leave_a_cluster_node_that_is_cut_off(shard, open_broker):
+def test_requests_and_subscriptions_leave_a_cluster_server_that_is_cut_off(shard, open_broker):
     master, replica = shard
     url = master.url(cluster="true")
     broker = open_broker(url)
@@ -212,7 +212,7 @@ def test_requests_and_subscriptions_leave_a_cluster_node_that_is_cut_off(shard, 
 
 
 @pytest.mark.proof
-def test_another_server_at_the_address_of_a_remembered_node_is_not_used(shard, make_redis):
+def test_another_server_at_the_address_of_a_remembered_server_is_not_used(shard, make_redis):
     master, replica = shard
     with shared_at(master.url(cluster="true")) as shared:
         assert is_written(shared)
@@ -221,7 +221,7 @@ def test_another_server_at_the_address_of_a_remembered_node_is_not_used(shard, m
         stranger = make_redis({"cluster-enabled": "yes", "cluster-port": str(free_port())}, port=replica.port)
         ask(stranger, "CLUSTER", "ADDSLOTSRANGE", 0, 16383)
 
-        with pytest.raises(StoreUnavailable, match="no longer the node"):
+        with pytest.raises(StoreUnavailable, match="no longer the server"):
             shared.conn.connect()
 
 
@@ -258,7 +258,7 @@ def test_a_server_without_spublish_publishes_results_in_the_plain_way(make_redis
 
 
 @pytest.mark.proof
-def test_a_wait_for_a_result_follows_its_slot_to_another_node(make_redis, monkeypatch):
+def test_a_wait_for_a_result_follows_its_slot_to_another_server(make_redis, monkeypatch):
     monkeypatch.setattr(listener, "_RECHECK_FIRST_S", 1000.0)
     old, new = start_cluster(make_redis)
     with closing(RedisBackend(old.url(cluster="true"), {})) as backend:
