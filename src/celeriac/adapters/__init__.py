@@ -1,8 +1,8 @@
 """The brokers and result stores, with one package or module for each technology.
 
-The rest of Celeriac reaches a store only through the base classes in `_core/model/ports/`. An *adapter* implements them
-for one technology. A *state store* is the store in which workers keep what they share, such as limits and schedules. It
-also keeps whatever a broker cannot, such as the revocations on RabbitMQ.
+The rest of Celeriac reaches a store only through the base classes in `_core/model/ports/`. An adapter implements them
+for one technology. Besides what workers share, the state store keeps whatever a broker cannot, such as the revocations
+on RabbitMQ.
 
 Read `_core/model/ports/broker.py` first, and then `sqlite/broker.py` as a complete example.
 
@@ -20,7 +20,7 @@ every adapter has to do.
 Renewing a lease
 ----------------
 
-A worker claims a message under a *lease*, after whose end the message is delivered again. While the worker lives, a
+A worker claims a message under a lease, after whose end the message is delivered again. While the worker lives, a
 thread in `worker/node/threads.py` renews the lease by calling the broker's `extend`. Each broker implements that in its
 own way:
 
@@ -75,12 +75,12 @@ Several brokers with one state store
 ------------------------------------
 
 Several brokers may share a state store, which then has to tell them apart. A URL cannot do that, because one broker has
-many. `base/identity.py` therefore records an *identity* for each address, and recognizes a broker at a new address by a
-*marker* that was added to it, such as the exchange of `amqp/markers.py` (ADR 80). A new broker or state store begins
+many. `base/identity.py` therefore records an identity for each address, and recognizes a broker at a new address by a
+marker that was added to it, such as the exchange of `amqp/markers.py` (ADR 80). A new broker or state store begins
 without state. `base/left_behind.py` reports the stored periodic tasks and pauses that may have stayed with the old one.
 
-`base/scope.py` uses that identity to give each broker its own keys, which are its *scope* (ADR 84). Some keys, such as
-those of limits, must be common to all brokers. The table in `_core/model/stores/state_keys.py` says which, and every new
-family of keys needs a row there. Apps on one broker share a scope, so `beat/sharing.py` separates the runs of their
+`base/scope.py` uses that identity to give each broker its own keys, which are its scope (ADR 84). Some keys, such as
+those of limits, must be common to all brokers. The table in `_core/model/stores/state_keys.py` says which, and every
+new family of keys needs a row there. Apps on one broker share a scope, so `beat/sharing.py` separates the runs of their
 periodic tasks.
 """

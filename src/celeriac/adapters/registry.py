@@ -1,11 +1,10 @@
 """Finding, importing and instantiating the broker or result backend that a URL names.
 
-An *adapter* is a class that implements `Broker` or `Backend` for one system. The code that sends and runs tasks does
-not import adapters. When it needs a store, it calls this module, mostly through `celeriac._settings.adapters`. An
-adapter and its driver are therefore imported only if a URL asks for them, and a missing driver is reported with the
-command that installs it.
+The code that sends and runs tasks does not import adapters. When it needs a store, it calls this module, mostly through
+`celeriac._settings.adapters`. An adapter and its driver are therefore imported only if a URL asks for them, and a
+missing driver is reported with the command that installs it.
 
-The adapter is chosen by the scheme of the URL. Built-in adapters have a *row* in `celeriac.adapters.table`, which gives
+The adapter is chosen by the scheme of the URL. Built-in adapters have a row in `celeriac.adapters.table`, which gives
 the path of the class and the extra that installs its driver. For any other scheme, the entry points of the installed
 distributions are searched. A broker or a backend can also be named by the path of its class, and a backend by an alias.
 A backend class that is written for Celery is wrapped in an adapter by the compatibility package.
@@ -247,7 +246,7 @@ def is_sqlite_store(path: str) -> bool:
 def make_identity(
     store: StateBackend, make_broker: Callable[[], Broker], namespace: str | None = None, default_queue: str = ""
 ) -> BrokerIdentity:
-    """Return the *identity* of a broker, which is the name under which a state store knows it. Does not connect.
+    """Return the identity under which a state store knows a broker. Does not connect.
 
     `add_scope` must not have been called on `store`. `celeriac.adapters.base.scope.identity_in` describes the
     arguments.

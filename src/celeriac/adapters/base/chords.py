@@ -1,23 +1,22 @@
 """The rules and constants with which result stores count the tasks of a chord.
 
-A chord is a group of tasks, the *header*, followed by one task, the *body*, which receives their results. Whenever a
-header task ends, the worker adds its result to the backend's `ChordStore`. The store compares the number of results
-with the *size* of the chord, which is the number of results that it waits for. The task that adds the last result
-*completes* the chord: its worker gets all results and sends the body, or fails the body if a header task has failed.
-The chord modules of the SQLite, SQL and Redis adapters do this counting, and take their common decisions from here.
-`celeriac.adapters.base.kv_chords` uses only the order and the lifetime of results.
+Whenever a header task of a chord ends, the worker adds its result to the backend's `ChordStore`. The store compares the
+number of results with the size of the chord. The task that adds the last result completes the chord: its worker gets
+all results and sends the body, or fails the body if a header task has failed. The chord modules of the SQLite, SQL and
+Redis adapters do this counting, and take their common decisions from here. `celeriac.adapters.base.kv_chords` uses only
+the order and the lifetime of results.
 
 A header task that has failed can be retried later, for `HeaderResult.keep_s` seconds. Its chord must then be able to
-complete a second time, so the store keeps the chord and its results. Such a chord is *held*: the store increases its
-size by one, as if a task had been added that never ends. Celery's workers, which know nothing of holds, therefore go on
+complete a second time, so the store keeps the chord and its results. The store increases the size of such a resumable
+chord by one, as if a task had been added that never ends. Celery's workers, which know nothing of this, therefore go on
 counting in the chord, and none of them completes it. Retrying a task withdraws its failure from the count. When the
-last failure has been withdrawn, the hold ends and the chord *reopens*: it waits for the retried tasks.
+last failure has been withdrawn, the chord reopens: it has its true size again, and waits for the retried tasks.
 
-The storage of held chords has to be bounded, without adding up all their sizes at each failure. The SQLite and SQL
-stores therefore keep a log with one entry for each hold. The entry has an *offset*, which is the running total of the
-bytes of all holds so far. Once the total is `FailureLimits.bytes_max` past an entry, the new hold *displaces* that
-entry: its chord is deleted, unless the hold that the entry stands for has ended meanwhile. Redis enforces the same
-limits in ``chord_room.lua``.
+The storage of resumable chords has to be bounded, without adding up all their sizes at each failure. The SQLite and SQL
+stores therefore keep a log with one entry for each time that a chord becomes resumable. The entry has an *offset*,
+which is the running total of the bytes of all entries so far. Once the total is `FailureLimits.bytes_max` past an
+entry, the new entry *displaces* it: its chord is deleted, unless that has reopened since the entry was written. Redis
+enforces the same limits in ``chord_room.lua``.
 """
 
 from __future__ import annotations

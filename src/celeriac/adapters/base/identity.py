@@ -1,14 +1,14 @@
 """The identity of a broker: the name under which a state store keeps all that belongs to it (ADR 80).
 
-Several brokers may share one state store, so its keys have to name their broker. The *address* of a broker, which is
-its URL without credentials, cannot serve as that name, because one broker may be reached under many addresses.
+Several brokers may share one state store, so its keys have to name their broker. The address of a broker cannot serve
+as that name, because one broker may be reached under many addresses.
 
 If the store has recorded an identity for the address, that identity applies, and the broker is not asked. An unknown
 address may still lead to a known broker, so the broker is then looked up in the store's *registry*. It is recognized by
-its *marker*, a short token that an earlier process has stored in the broker itself, as a key or a RabbitMQ exchange.
-A broker without a marker is recognized by the name that its server reports. The two keys below are written
-conditionally, so that concurrent processes agree on one identity. Only `BrokerIdentity.take_over` overwrites the
-identity of an address.
+its marker, a short token that an earlier process has stored in the broker itself, as a key or a RabbitMQ exchange. A
+broker without a marker is recognized by the name that its server reports. The two keys below are written conditionally,
+so that concurrent processes agree on one identity. Only `BrokerIdentity.take_over` overwrites the identity of an
+address.
 
 | Key | Value |
 |---|---|

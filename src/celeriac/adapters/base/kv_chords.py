@@ -1,9 +1,8 @@
 """Chords on a key-value store: counted if it has atomic operations, and otherwise polled.
 
-A chord is a group of tasks, the *header*, followed by a task, the *body*, which receives their results. Each header
-task adds its result to the store. One of them *completes* the chord: it gets all results, and its worker sends the
-body. `CountedChords` and `PolledChords` choose that task in different ways. In this module, a *slot* is a numbered key
-that one header task takes in order to be counted. It has nothing to do with the slots of a pool.
+Each header task adds its result to the store. One of them completes the chord: it gets all results, and its worker
+sends the body. `CountedChords` and `PolledChords` choose that task in different ways. A *chord slot* is a numbered key
+that one header task takes in order to be counted.
 
 No key grows with the size of the header, and every operation can be repeated after a crash.
 """

@@ -21,8 +21,8 @@ _T = TypeVar("_T")
 class Alternation:
     """Which side goes next in one consumer's claims from one queue and priority.
 
-    The *keyed* side has the lanes that are not ordered. The *plain* side has all other messages, and goes first. The
-    turn is remembered between claims, or the same side would get every claim of one message.
+    The keyed side has the lanes that are not ordered. The plain side has all other messages, and goes first. The turn
+    is remembered between claims, or the same side would get every claim of one message.
     """
 
     def __init__(self) -> None:

@@ -1,17 +1,16 @@
 """The warnings about stored periodic tasks and pauses that an app no longer sees (ADR 80).
 
-A state store keeps the state of each broker under a name, the broker's *identity* (`celeriac.adapters.base.identity`).
-An app that changes to another broker or another state store therefore no longer sees its earlier state. Stored periodic
-tasks and pauses are *lasting* state: nobody writes them again, so they must not be left behind without a warning.
-Before a lasting key is first written, it is therefore noted in two places:
+A state store keeps the state of each broker under the broker's identity (`celeriac.adapters.base.identity`). An app
+that changes to another broker or another state store therefore no longer sees its earlier state. Stored periodic tasks
+and pauses are lasting state: nobody writes them again, so they must not be left behind without a warning. Before a
+lasting key is first written, it is therefore noted in two places:
 
 - The key ``scope:lasting`` of the state store lists it under the broker's identity. An app that uses the same store
   with another broker finds it there without a scan.
-- The broker gets two *markers*, which are short tokens that are stored in the broker itself. The first says that some
-  state store has lasting state for this broker, and the second says which store. Neither is added if the first exists.
-  An app that finds the first marker, but not the one of its own store, has a different state store or none. Both
-  markers also depend on the app's default queue, because apps with different default queues may share a broker and each
-  have a store of its own.
+- The broker itself gets two markers. The first says that some state store has lasting state for this broker, and the
+  second says which store. Neither is added if the first exists. An app that finds the first marker, but not the one of
+  its own store, has a different state store or none. Both markers also depend on the app's default queue, because apps
+  with different default queues may share a broker and each have a store of its own.
 
 A second installation (a *site*) that shares the broker or the store looks the same as a replaced broker or store. State
 is therefore never taken over automatically, and each check repeats the warning until a setting declares what is meant.

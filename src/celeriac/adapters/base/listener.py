@@ -1,8 +1,8 @@
 """Waiting for results over one connection that all threads of a process share.
 
-One of the waiting threads reads on behalf of all, through a backend-specific `BackendListener`. There is no background
-thread, so nothing is read while no thread waits. `ResultMailbox` serves single waits, and `MailboxWatch` builds on it
-for a long-lived wait for many records.
+The reader receives the results of all waiting threads, through a backend-specific `BackendListener`. There is no
+background thread, so nothing is read while no thread waits. `ResultMailbox` serves single waits, and `MailboxWatch`
+builds on it for a long-lived wait for many records.
 
 A task may wait for a result, and its time limit can raise an exception at any instruction. The bookkeeping therefore
 runs inside the *shield* (`celeriac._core.model.runs.shield`), which defers that exception. `shields.mine` is the shield
@@ -117,7 +117,7 @@ class ResultMailbox(Generic[E]):
         self._pipe: Wakeup | None = None
         """A pipe that wakes the reading thread."""
         self._reading = False
-        """Whether one of the waiting threads, the *reader*, is reading for all."""
+        """Whether one of the waiting threads is the reader."""
         self._has_waiters = False
         """Whether a thread may be waiting for the reader."""
 

@@ -1,8 +1,8 @@
 """The rules by which brokers decide what to deliver first: priorities within a queue, and the order of queues.
 
-When a message is published, its priority may be a number, a name or None. `priority_level` converts it to a *level*
-from 0 to 9, of which 9 is delivered first. Brokers such as those for SQLite and SQL order their messages by these
-levels. Redis and RabbitMQ follow Celery's numbering for those systems instead.
+When a message is published, its priority may be a number, a name or None. `priority_level` converts it to a level from
+0 to 9, of which 9 is delivered first. Brokers such as those for SQLite and SQL order their messages by these levels.
+Redis and RabbitMQ follow Celery's numbering for those systems instead.
 
 When a worker claims from several queues, the broker has to choose which queue to try first, so that a busy queue does
 not keep the others waiting. `QueueOrder` makes that choice.
@@ -66,7 +66,7 @@ class QueueOrder:
     The SQLite, SQL and Redis brokers and the brokers of `celeriac.adapters.simple` each create one. They call `arrange`
     before a claim, and `end_turn` or `end_turns` for the queues that the claim has served.
 
-    By default the queues take turns. A *turn* is one claim from a queue, however many messages it gets. A *round* lasts
+    By default the queues take turns. One claim from a queue is its turn, however many messages it gets. A round lasts
     until a queue gets its second turn, which begins the next round. `arrange` puts the queues that have not had a turn
     in the current round before the others, and within both groups the one that has waited longest comes first.
 

@@ -1,9 +1,9 @@
 """The scope that separates the keys of several brokers in one state store (ADR 84).
 
-Some keys, such as those of limits, are common to all brokers. Others belong to one broker, and together are its
-*scope*. `celeriac._core.model.stores.state_keys` says by their prefixes which keys those are. `ScopedKv` appends to
-them a digest of the broker's *identity*, the name under which the store knows it (`celeriac.adapters.base.identity`).
-Because the digest is at the end, scans and permissions by prefix still work.
+Some keys, such as those of limits, are common to all brokers. Others belong to one broker, and together are its scope.
+`celeriac._core.model.stores.state_keys` says by their prefixes which keys those are. `ScopedKv` appends to them a
+digest of the broker's identity (`celeriac.adapters.base.identity`). Because the digest is at the end, scans and
+permissions by prefix still work.
 """
 
 from __future__ import annotations

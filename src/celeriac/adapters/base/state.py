@@ -1,8 +1,8 @@
 """Cancellations and queue pauses in a key-value store (``state_backend``), for brokers that can store neither.
 
-Several brokers may share the store, so each key contains the *identity* of its broker, the name under which the store
-knows it (`celeriac.adapters.base.identity`). A key has the form ``PREFIX:IDENTITY:KIND:NAME``, where the kind is, for
-example, "cancelled" with a task id as the name, or "paused" with a queue.
+Several brokers may share the store, so each key contains the identity of its broker
+(`celeriac.adapters.base.identity`). A key has the form ``PREFIX:IDENTITY:KIND:NAME``, where the kind is, for example,
+"cancelled" with a task id as the name, or "paused" with a queue.
 
 A cancellation (or revocation) has to last until the message of its task is delivered, so it is first stored for a year.
 When a worker receives the last message with that id, it shortens the lifetime.

@@ -1,10 +1,9 @@
 """The bookkeeping of a result watch, shared by all backends.
 
-A *watch* is a long-lived wait for the results of many tasks, which reports each change of a record once. The backend
-passes every record that it receives or reads to `WatchState.offer`, and the waiting thread takes the changes with
-`pop_updates`. Notifications alone would miss some records, so the backend also reads the ids that `unseen` returns from
-its store, which is a *lookup*. A *recheck* looks up watched ids again, one batch at a time, and a *round* of rechecks
-covers all of them.
+A *result watch* is a long-lived wait for the results of many tasks, which reports each change of a record once. The
+backend passes every record that it receives or reads to `WatchState.offer`, and the waiting thread takes the changes
+with `pop_updates`. Notifications alone would miss some records, so the backend also looks up the ids that `unseen`
+returns. A *recheck* looks up watched ids again, one batch at a time, and a round of rechecks covers all of them.
 """
 
 from __future__ import annotations

@@ -2,12 +2,12 @@
 
 The messages of a queue are in several keys (`celeriac.adapters.redis.keys`), which counts and listings have to combine:
 
-- The queue has one list for each *priority level*, which is a range of priorities. New delayed messages are pushed to
-  these lists too, and only reading a message shows that it is not due yet.
-- A worker that finds a delayed message in a list moves it to the queue's *due set*, a sorted set by due time.
+- The queue has one list for each level. New delayed messages are pushed to these lists too, and only reading a message
+  shows that it is not due yet.
+- A worker that finds a delayed message in a list moves it to the queue's due set.
 - Messages with a lane or the priority "high" wait in the queue's lanes.
-- The claimed messages of all queues are in one hash, Celery's *registry*. The *kind* of a claim says where it came
-  from. It is the name of a queue, or else an exchange and a routing key with a NUL byte between them.
+- The claimed messages of all queues are in one hash, the unacked registry. The kind of a claim says where it came from.
+  It is the name of a queue, or else an exchange and a routing key with a NUL byte between them.
 """
 
 from __future__ import annotations

@@ -1,10 +1,6 @@
 """`Backlog` for Redis: the due set of a queue, then its lists, which also hold delayed messages, and its lanes.
 
-A scan reads the *parts* of a queue in that order. The *due set* is a sorted set of delayed messages by due time. There
-is one list for each *priority level*, a range of priorities, and a variable named ``level`` holds that number. The
-*front* of a list is its right end, where workers take messages. A message in a lane is stored under an *entry*, a
-string with its lane and its position there (`celeriac.adapters.redis.lanes`). The class `_Entry` is more general, and
-stands for a message that was read from any part.
+A scan reads these parts of a queue in that order, with one list for each level.
 
 An index into a list changes whenever a worker takes a message. A cursor therefore has the checksum of the last message
 that was read, which is looked for around its old index.
@@ -96,7 +92,7 @@ class _Cursor(NamedTuple):
     """
 
 
-class _Entry(NamedTuple):
+class _Found(NamedTuple):
     stored: bytes
     """The element of the list, the member of the due set, or the entry in the lanes."""
     raw: bytes
@@ -241,7 +237,7 @@ class RedisBacklog(Backlog):
         # The parts are the due set, then each list, and last the lanes. Each gets its share of the sample.
         counts = [last - first, *(lengths if total > last - first else ())]
 
-        entries: list[_Entry] = []
+        entries: list[_Found] = []
         for part, count in enumerate(counts):
             share = round(size * count / max(1, sum(counts)))
             if not part:
@@ -332,7 +328,7 @@ class RedisBacklog(Backlog):
 
     def _read_lanes(
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int
-    ) -> tuple[list[_Entry], str | None] | None:
+    ) -> tuple[list[_Found], str | None] | None:
         """Return the entries that follow a cursor in the lanes and the next cursor, or None for any other cursor."""
         found = _lanes_cursor(cursor or "")
         if found is None:
@@ -348,13 +344,13 @@ class RedisBacklog(Backlog):
 
     def _read(
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int
-    ) -> tuple[_Cursor, list[_Entry], str | None]:
+    ) -> tuple[_Cursor, list[_Found], str | None]:
         """Return the present position of `cursor`, the entries that follow it in one key, and the next cursor."""
         now = self._shared.server_time()
         levels = len(self._keys.levels)
         start = decode_cursor(cursor, _Cursor) if cursor else _Cursor(position=now if state == "delayed" else 0)
 
-        entries: list[_Entry] = []
+        entries: list[_Found] = []
         is_last = True
         if not start.part:
             arguments: list[Argument] = [repr(start.position), f"{start.last:x}", limit]
@@ -397,16 +393,16 @@ class RedisBacklog(Backlog):
             far = near + limit
             near = max(0, near - _SEARCH_CHUNK)
 
-    def _list_entries(self, queue: str, start: _Cursor, raws: Sequence[bytes], now: float) -> list[_Entry]:
+    def _list_entries(self, queue: str, start: _Cursor, raws: Sequence[bytes], now: float) -> list[_Found]:
         level = self._keys.levels[start.part - 1]
         entries = []
         for number, raw in enumerate(raws, int(start.position) + 1):
             cursor = f"{start.part},{number},{_checksum(raw)},{start.deep}"
-            entries.append(_Entry(raw, raw, level, _view(raw, queue, None, now, cursor, is_in_list=True)))
+            entries.append(_Found(raw, raw, level, _view(raw, queue, None, now, cursor, is_in_list=True)))
         return entries
 
     def _apply(
-        self, queue: str, start: _Cursor | None, count: int, chosen: Sequence[tuple[_Entry, Any]], change: Change
+        self, queue: str, start: _Cursor | None, count: int, chosen: Sequence[tuple[_Found, Any]], change: Change
     ) -> list[ScannedMessage]:
         """Replace or delete the `chosen` entries, and return the messages that were still there to be changed.
 
@@ -447,7 +443,7 @@ class RedisBacklog(Backlog):
         positions = self._shared.eval_write(script("change_waiting"), [keys.own_prefix, source], arguments)
         return [chosen[position][0].view for position in positions]
 
-    def _rotate(self, queue: str, start: _Cursor, kept: Sequence[_Entry], changed: int, has_all: bool) -> str | None:
+    def _rotate(self, queue: str, start: _Cursor, kept: Sequence[_Found], changed: int, has_all: bool) -> str | None:
         """Move the entries that stay to the back of their list, and return the next cursor."""
         raws = [each.raw for each in kept]
         end = next((index for index, raw in enumerate(raws) if _checksum(raw) == start.last), None)
@@ -461,7 +457,7 @@ class RedisBacklog(Backlog):
         return self._next_part(queue, start.part)
 
 
-def _choose(entries: Sequence[_Entry], state: WaitingState | None, change: Change) -> list[tuple[_Entry, Any]]:
+def _choose(entries: Sequence[_Found], state: WaitingState | None, change: Change) -> list[tuple[_Found, Any]]:
     """Return the entries in this state that `change` does not keep, each with its replacement or "delete"."""
     rewritten = [(each, change.rewrite(each.view)) for each in entries if each.is_task_in(state)]
     return [(each, new) for each, new in rewritten if new != "keep"]
@@ -497,9 +493,9 @@ def _view(
     )
 
 
-def _lane_entries(queue: str, stored: Sequence[Stored], now: float) -> list[_Entry]:
+def _lane_entries(queue: str, stored: Sequence[Stored], now: float) -> list[_Found]:
     return [
-        _Entry(entry, raw, _entry_level(entry), _view(raw, queue, None, now, f"lanes,{entry.hex()}"))
+        _Found(entry, raw, _entry_level(entry), _view(raw, queue, None, now, f"lanes,{entry.hex()}"))
         for entry, raw in stored
     ]
 
@@ -511,10 +507,10 @@ def _entry_level(entry: bytes) -> int:
     return 0 if level == HIGH_LEVEL else int(level)
 
 
-def _due_entries(queue: str, reply: Sequence[bytes], now: float) -> list[_Entry]:
-    entries: list[_Entry] = []
+def _due_entries(queue: str, reply: Sequence[bytes], now: float) -> list[_Found]:
+    entries: list[_Found] = []
     for member, score in zip(reply[::2], reply[1::2], strict=True):
         number, level, raw = member.split(b" ", 2)
         cursor = encode_cursor(0, float(score), int(number, 16))
-        entries.append(_Entry(member, raw, int(level), _view(raw, queue, float(score), now, cursor)))
+        entries.append(_Found(member, raw, int(level), _view(raw, queue, float(score), now, cursor)))
     return entries

@@ -1,23 +1,22 @@
 """The Redis broker, which uses Celery's keys so that senders and workers of both can share its queues.
 
 It handles ``redis://``, ``rediss://``, ``redis+socket://``, ``sentinel://`` and related URLs. A queue is a set of Redis
-lists, one for each range of priorities, and each message is a JSON envelope (`celeriac._core.wire.envelope`).
-`celeriac.adapters.redis.keys` lists all keys.
+lists, one for each level. `celeriac.adapters.redis.keys` lists all keys.
 
 `RedisBroker` implements the methods of `Broker` by combining other modules:
 
 - `publish` pushes the envelopes onto their lists (`celeriac.adapters.redis.publish`).
-- `take` and `settle` run a *request*: one Lua script that atomically settles finished messages and claims new ones
-  (`celeriac.adapters.redis.claims`). With many queues, a *survey* first finds those that are not empty
+- `take` and `settle` run one Lua script that atomically settles finished messages and claims new ones
+  (`celeriac.adapters.redis.claims`). With many queues, a survey first finds those that are not empty
   (`celeriac.adapters.redis.survey`).
-- While the queues are empty, a *listener* waits on connections of its own, which claim a message as soon as it arrives
-  (`celeriac.adapters.redis.listening`). Such messages are *buffered* until the next `take` or `settle` returns them.
+- While the queues are empty, a `RedisQueueListener` waits on connections of its own, which claim a message as soon as
+  it arrives (`celeriac.adapters.redis.listening`). Such messages are buffered until the next `take` or `settle` returns
+  them.
 - `extend` renews the lease on the claimed messages (`celeriac.adapters.redis.leases`).
-- `sweep` requeues the messages of dead workers. One process at a time, the *janitor*, does that for all
-  (`celeriac.adapters.redis.sweep`).
+- `sweep` requeues the messages of dead workers, if this process is the janitor (`celeriac.adapters.redis.sweep`).
 
-Apart from the listener's connections, a broker has three for this work. The *shared* connection carries settlements, claims and
-ordinary publishes. The *bulk* connection carries large publishes, and the *maintenance* connection carries lease
+Apart from the listener's connections, a broker has three for this work. The shared connection carries settlements,
+claims and ordinary publishes. The bulk connection carries large publishes, and the maintenance connection carries lease
 renewals and sweeps, so that neither delays a claim.
 """
 

@@ -6,7 +6,7 @@ even if the requester dies.
 
 A *topic* has the form ``EXCHANGE/ROUTING_KEY``, and a subscription may end it with ``*`` to match any ending. A topic
 whose exchange is named like ``reply.celery.pidbox`` carries the replies to one requester, and any other is a broadcast.
-A *binding* is a member of a Redis set in which Celery records the queue for each routing key of an exchange.
+Celery records the bindings of an exchange as the members of a Redis set.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ to the call with that id, as the tasks of a workflow do.
 
 Messages do not record their age, and other programs move them too. So when a cancellation expires, every key that holds
 messages is scanned in chunks, and the cancellations of the messages found are renewed. The cancellations that expired
-before the scan began and were not renewed by it are removed. The *janitor*, the one process that does the maintenance
-of the store, makes this scan. It does so in *rounds*, one in each of its sweeps.
+before the scan began and were not renewed by it are removed. The janitor makes this scan in rounds, one in each of its
+sweeps.
 """
 
 from __future__ import annotations

@@ -4,10 +4,10 @@ The last header task moves the results to a Celeriac key, so that a repeated run
 Celery the chord is then marked as dispatched, just as if it had done that itself. A chord that has failed stays in
 Celery's keys, so that any worker can count a retried task.
 
-The keys of a chord consist of the key of its group and one of `_SUFFIXES`. A counted task is a *member* of a set, in
-the form ``TASK_ID:SCORE``. Its *score* is its index in the header, or "+inf" if it has none, and its *entry* is its
-encoded result. A failed chord is *held* for a retry: its size is increased by one, so that no worker completes it again
-until its failures have been withdrawn (`celeriac.adapters.base.chords`).
+The keys of a chord consist of the key of its group and one of `_SUFFIXES`. A counted task is a member of a set, in the
+form ``TASK_ID:SCORE``. Its *score* is its index in the header, or "+inf" if it has none, and its entry is its encoded
+result. While a failed chord is resumable, its size is increased by one, so that no worker completes it again
+(`celeriac.adapters.base.chords`).
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ _PARTS_PER_SCRIPT = 500
 _SUFFIXES = (".j", ".t", ".s", ".d", ".c", "", ".celeriac:1:failures")
 """The endings of the keys of a chord.
 
-In order, the keys hold the entries, the number that is added to the size, the size, the counted members, the claim, the
-saved group, and the entries of failures by member. The *claim* is not that of a message: the worker that completes the
-chord sets it, and it is "done" once that worker has taken the results.
+In order, the keys hold the entries, the number that is added to the size, the size, the counted members, the dispatch
+state, the saved group, and the entries of failures by member. The worker that completes the chord sets the dispatch
+state, which is "done" once that worker has taken the results.
 """
 _FAILED_CHORDS = ("celeriac:1:failed-chords", "celeriac:1:failed-chord-bytes")
 _RESULTS = ".celeriac:1:results:"

@@ -1,22 +1,17 @@
 """Waiting for messages without polling, using one blocked connection per list.
 
-A queue consists of several Redis lists, one for each range of priorities. The number that selects a list is its
-*priority level*, and every variable named ``level`` holds such a number. ``settle_and_claim.lua``* (``settle_and_claim.lua``) is unrelated to
-it: that script claims messages, and `RedisClaims.settle_and_claim` runs it. It claims them in the name of the lease *owner*, an
-identity that the process replaces with a new one if it loses its lease.
+A queue consists of several Redis lists, one for each level, and a connection blocks on only one of them.
 
-To begin a *wait*, a connection sends two commands in one write. The first is a BLMOVE, which blocks until the list has
-a message, and moves that message into the connection's *inbox*, another list. The second is ``settle_and_claim.lua``, which
-claims the inbox along with other ready messages. The reply that wakes a node therefore already contains the claimed
-message. A connection is *armed* while these two replies are outstanding.
+To begin a wait, a connection sends two commands in one write. The first is a BLMOVE, which blocks until the list has a
+message, and moves that message into the connection's inbox. The second is ``settle_and_claim.lua``, which claims the
+inbox along with other ready messages. The reply that wakes a node therefore already contains the claimed message. A
+connection is armed while these two replies are outstanding.
 
-To *poll* is to make an ordinary claim, which does not block. The caller does that when this module asks it to, because
-some messages cannot be received by a blocked connection:
+The caller polls when this module asks it to, because some messages cannot be received by a blocked connection:
 
-- Lists beyond the limit on blocking connections use *wakeups*, which are pub/sub messages that ask for a poll. Celeriac
-  producers publish a list's name when they push to it. Celery producers do not, so these lists are also polled at
-  regular intervals. On a server that refuses CLIENT UNBLOCK, a wait cannot be ended when the node has enough work, so
-  all lists are treated this way.
+- Lists beyond the limit on blocking connections use wakeups. Celeriac producers publish a list's name when they push to
+  it. Celery producers do not, so these lists are also polled at regular intervals. On a server that refuses CLIENT
+  UNBLOCK, a wait cannot be ended when the node has enough work, so all lists are treated this way.
 - Lanes always use wakeups, on one channel per queue, because no connection can block on them.
 - Messages that wait for a rate or concurrency limit are kept in a lane, where tools that read only the length of a list
   do not see them. If the limit has no key, ``list_limited.lua`` therefore moves the oldest of them to the queue's empty

@@ -1,9 +1,7 @@
 """Dead and parked letters on Redis. ``dead_letters.lua`` describes their storage.
 
-A *letter* is a message that a worker has taken out of its queue and stored under a *number*. It is a dead letter, on
-which the worker has given up, a failure that is kept for a retry, or a *parked* task, for which the worker lacks the
-code. Dead letters and failures are also in an *index*, which groups them by task and error, and orders them by their
-*position*, the time of their burial in microseconds (`celeriac.adapters.base.failures`).
+Each letter is stored under a number. Dead letters and failures are also in an index, which groups them by task and
+error, and orders them by their positions (`celeriac.adapters.base.failures`).
 """
 
 from __future__ import annotations

@@ -1,15 +1,15 @@
 """Emulation of exchanges on Redis. As in Celery, the producer pushes a copy to every bound queue.
 
-A *binding* says that a queue receives an exchange's messages with a certain routing key. Each exchange has a set of
-bindings in Redis, which both Celery and Celeriac use.
+Each exchange has a set of bindings in Redis, which says which queues receive its messages with a certain routing key.
+Both Celery and Celeriac use these sets.
 
 Celery sends broadcasts over a pub/sub channel, where its workers and clients can miss each other. Celeriac gives every
 worker its own broadcast queue, as on RabbitMQ. That queue is bound with the empty routing key, which distinguishes it
 from the queues of Celery workers, and with the default routing key, which Celery clients use.
 
 A broadcast queue has to disappear with its worker. It is therefore listed with an expiry time in the sorted set
-``replies``, which serves the same purpose for the reply lists of remote control. The worker *renews* that time. When it
-has passed, the janitor (the process that does the store's maintenance) deletes the queue.
+``replies``, which serves the same purpose for the reply lists of remote control. The worker renews that time. When it
+has passed, the janitor deletes the queue.
 """
 
 from __future__ import annotations

@@ -1,19 +1,17 @@
 """The names of all Redis keys, both Celery's and Celeriac's.
 
 Celery's keys hold the data that either kind of worker may handle. Celeriac's own keys hold everything else. They begin
-with ``celeriac:1:``, where 1 is the layout version, and Celery ignores them. An owner is a lease owner: one open
-broker. A ``level`` in a name is a *priority level*, the number that selects one of a queue's lists. An *envelope* is a
-message in its stored JSON form. A *claim key* is not a Redis key, but the number that an owner gives to a claim.
+with ``celeriac:1:``, where 1 is the layout version, and Celery ignores them.
 
 - ``queues`` (set): every queue that Celeriac has published to or consumed from.
 - ``leases`` (zset): owner -> server time in seconds at which its lease expires.
 - ``owner:<owner>`` (hash), with these fields:
 
   - ``last_key``: the last claim key issued.
-  - ``last_request``, ``stale``: the request number of the last run of ``settle_and_claim.lua``, which settles and claims messages,
-    and the positions of the receipts in it whose claims were no longer held.
+  - ``last_request``, ``stale``: the request number of the last run of ``settle_and_claim.lua``, and the positions of
+    the receipts in it whose claims were no longer held.
   - ``last_wait``: the number of the last request in which a blocked connection has received a message.
-  - ``claim:<slot>``: the last claim of a connection. The *slot* numbers the owner's connections.
+  - ``claim:<slot>``: the last claim of a connection.
   - ``fence:<slot>``: the number up to which the requests of that connection are ignored if they arrive late.
   - ``inbox:<level>:<queue>``: exists for each inbox.
   - ``running``: the keys of the running claims.

@@ -1,13 +1,13 @@
 """Lanes on Redis: their names in envelopes, and reading them. ``lanes.lua`` describes their storage.
 
-A lane holds the messages of one key or limit within a queue. *Fair* lanes are served in turn, and an *ordered* lane
-delivers a message only when the previous one has ended.
+The fair lanes of a queue are served in turn, and an ordered lane delivers a message only when the previous one has
+ended.
 
-Each message in a lane has an *entry*, such as ``acme f3 00061a2b3c4d5e6f``. It consists of the lane, "f" for fair or
-"o" for ordered, the level (a range of priorities), and the message's position in the lane. The entry is written
-into the *envelope*, the stored JSON form of the message. All entries of a queue are in one sorted set, in lexical
-order, so each lane is a range of that set. A hash maps the entries of ready messages to their envelopes. For each
-level, a further sorted set has the *turns*: the lanes whose first message is ready, in the order of service.
+Each message in a lane has an entry, such as ``acme f3 00061a2b3c4d5e6f``. It consists of the lane, "f" for fair or "o"
+for ordered, the level, and the message's position in the lane. The entry is written into the envelope. All entries of a
+queue are in one sorted set, in lexical order, so each lane is a range of that set. A hash maps the entries of ready
+messages to their envelopes. For each level, a further sorted set has the turns: the lanes whose first message is ready,
+in the order of service.
 """
 
 from __future__ import annotations

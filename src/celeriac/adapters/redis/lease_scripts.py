@@ -1,10 +1,6 @@
 """Requests and replies of the Lua scripts that settle, claim, renew and recover. Each call is one round trip.
 
-A *request* is one run of ``settle_and_claim.lua``, which settles finished messages and claims new ones. A field named ``request`` means
-something else: the *priority level*, which selects one of a queue's lists. Each claim has a *key*, a number that its
-lease owner counts up, and is stored on the server under a *tag* that contains the owner and the key. An *envelope* is a
-message in its stored JSON form, and the *due set* of a queue holds its delayed messages. Positions count from 1, as in
-Lua. `celeriac.adapters.redis.claims` describes how lost replies are recovered.
+Positions count from 1, as in Lua. `celeriac.adapters.redis.claims` describes how lost replies are recovered.
 
 Values that are the same for every call in a process are prepended to the script text as constants.
 """

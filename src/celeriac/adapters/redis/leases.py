@@ -1,8 +1,8 @@
 """Lease renewal on Redis, including the claims' scores in Celery's index.
 
-An open broker holds all its claims under one lease, in the name of an *owner*. Each claim is also in Celery's sorted
-set ``unacked_index``, with a time as its *score*. A claim whose score is older than the visibility timeout counts as
-abandoned and is requeued, so a renewal also refreshes the scores of old claims.
+An owner holds all its claims under one lease. Each claim is also in Celery's sorted set ``unacked_index``, with a time
+as its score. A claim whose score is older than the visibility timeout counts as abandoned and is requeued, so a renewal
+also refreshes the scores of old claims.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ Celery does. ``records.lua`` publishes on the plain channel too only if that has
 channel, which shows that one of Celery's waiters is there. A waiter that was only on the shard channel would hide such
 a waiter, so the shard channel is entered last and left first.
 
-Each call of `subscribe` is a *request* with a number. Its ids are read in one or more *lookups*, each of which is one
-MGET. The *reader* is the waiting thread that calls this listener on behalf of all (`celeriac.adapters.base.listener`).
+Each call of `subscribe` is a request with a number. Its ids are read in one or more lookups, each of which is one MGET.
+Only the reader calls this listener, on behalf of all waiting threads (`celeriac.adapters.base.listener`).
 """
 
 from __future__ import annotations

@@ -1,12 +1,12 @@
 """The two ways in which a broker waits for messages: through a node's descriptor, or in a blocking `take`.
 
 Both use a `RedisQueueListener`, whose connections block on the queues' lists and claim messages as they arrive. A
-connection stops blocking once it has delivered, and to *arm* the listener is to make its connections block again. To
-*poll* is to make an ordinary claim, which finds the messages that no blocked connection receives.
+connection stops blocking once it has delivered, so the listener has to be armed again. A poll finds the messages that
+no blocked connection receives.
 
-A node gets its messages only from the broker's `take` and `settle`. `RedisWakeups` therefore *buffers* the messages
-that its listener has claimed, until one of those calls returns them. Arming takes time, so after a delivery it is put
-off until the node has dispatched the messages and calls `rearm`.
+A node gets its messages only from the broker's `take` and `settle`. `RedisWakeups` therefore buffers the messages that
+its listener has claimed, until one of those calls returns them. Arming takes time, so after a delivery it is put off
+until the node has dispatched the messages and calls `rearm`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Publishing to Redis: the envelopes of new messages, and the choice of the connection that stores them.
 
-An *envelope* is the JSON form in which Redis stores a message. Each connection has a `SendQueue`, in which publishing
-threads wait while one of them makes a request for all (`celeriac.adapters.redis.sends`).
+Each connection has a `SendQueue`, in which publishing threads wait while one of them makes a request for all
+(`celeriac.adapters.redis.sends`).
 """
 
 from __future__ import annotations

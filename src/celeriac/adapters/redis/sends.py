@@ -1,15 +1,15 @@
 """The queue in which threads wait to publish through one Redis connection, so that they can share requests.
 
 A connection carries one request at a time. If each of many threads made its own, each would wait for the round trips of
-all before it. Instead, `RedisPublisher.store` describes the messages of each call as a *send* and puts that into a
+all before it. Instead, `RedisPublisher.store` describes the messages of each call as one send, and puts that into a
 `SendQueue`. The sends that arrive while one request is in progress are stored together by the next.
 `celeriac.adapters.redis.writer` makes the requests.
 
-There is no background thread. One of the waiting callers is the *leader*: it makes the request for all, and wakes the
-callers whose sends are done. When its own send is done, it leaves and wakes the next caller, which becomes the leader.
+There is no background thread. One of the waiting callers leads: it makes the request for all, and wakes the callers
+whose sends are done. When its own send is done, it leaves and wakes the next caller, which leads from then on.
 
 A caller can be interrupted at any point, for example by ``gevent.Timeout``. Its send then leaves the queue. If it was
-the leader, another caller takes over, and first finds out what has become of the request that was in progress.
+leading, another caller takes over, and first finds out what has become of the request that was in progress.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Claims from many queues, of which most are usually empty.
 
-A *request* is one run of the script that settles and claims messages (`RedisClaims.settle_and_claim`). It examines each queue that the
-request names, so its cost grows with their number. A consumer with many queues therefore first makes a *survey*: it
-asks with EXISTS which queues have messages, and for a short time names only those. (A variable named ``level`` means
-something else: the level, which selects one of a queue's lists. A higher one is delivered later.)
+The script that claims messages examines each queue that the request names, so its cost grows with their number. A
+consumer with many queues therefore first makes a survey: it asks with EXISTS which queues have messages, and for a
+short time names only those.
 """
 
 from __future__ import annotations

@@ -2,12 +2,12 @@
 
 The janitor requeues the claims of dead lease owners, and removes expired data. It sweeps every two seconds, and at the
 moment when a lease ends. The other processes try to take over as often, or less often if there are many of them. Every
-sweep also *promotes* the delayed messages that are due, which means that it moves them to their lists. Normally one
+sweep also promotes the delayed messages that are due, which means that it moves them to their lists. Normally one
 worker wakes up to do that (``timers.lua``), but that worker may be gone.
 
-A *lease owner* is an open broker that claims messages. Its *inboxes* are the lists into which its blocked connections
-move messages before they claim them, so the janitor empties those too. A janitor has its role for a *term*, which each
-of its sweeps renews. If it is the only worker and is idle, it may *rest*: it skips its sweeps for a few seconds.
+A lease owner is an open broker that claims messages. Its inboxes are the lists into which its blocked connections move
+messages before they claim them, so the janitor empties those too. A janitor has its role for a term, which each of its
+sweeps renews. If it is the only worker and is idle, it may *rest*: it skips its sweeps for a few seconds.
 
 It also restores messages that Celery workers have held for longer than the visibility timeout. This follows Celery's
 procedure: under its mutex, each message goes to the front of its list, marked as redelivered. A message that no queue

@@ -1,10 +1,10 @@
 """Listing, filling and emptying all of Celeriac's and Celery's keys on Redis.
 
-``celeriac migrate`` and ``celeriac purge --everything`` use these classes. `celeriac.adapters.redis.keys` describes the
-keys. Celery's *registry* is the hash of all claimed messages, and the *due set* of a queue holds its delayed messages.
+``celeriac migrate`` and ``celeriac purge --everything`` use these classes. `keys.py` describes the keys.
 
-Brokers number their priorities differently, so a migration converts each priority to a *level* from 0 to 9, of which 9
-is delivered first and 5 is the default. On Redis, lower priority numbers are delivered first.
+Brokers number their priorities differently, so a migration converts each priority to a level that is common to all
+brokers, from 0 to 9, of which 9 is delivered first and 5 is the default. On Redis, lower priority numbers are delivered
+first.
 """
 
 from __future__ import annotations
@@ -56,10 +56,10 @@ _PAGE = 200
 _LISTED_MAX = 1000
 _TAG = re.compile(rb'"delivery_tag": ?"([^"]*)"')
 _COMMON_LEVELS = (5, 5, 5, 4, 4, 4, 3, 3, 3, 2)
-"""The level of each priority number. On Redis the default, None, equals 0, so no number has a level above 5."""
+"""The common level of each priority number. On Redis the default, None, equals 0, so none is above 5."""
 _COMMON_HIGH_LEVEL = 8
 _PRIORITIES: tuple[Priority, ...] = ("low", "low", "low", 6, 3, None, "high", "high", "high", "high")
-"""The priority on Redis for each level."""
+"""The priority on Redis for each common level."""
 
 
 class _RedisTransfer(Transfer):

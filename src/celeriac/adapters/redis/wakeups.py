@@ -1,11 +1,11 @@
 """Wakeups by pub/sub, for lanes and for the lists on which no connection blocks.
 
-A *wakeup* is a pub/sub message that tells a consumer to claim. A consumer *registers* its lists in the set
-``polled-lists``, and a producer that pushes to one of them publishes the list's name on a common channel. There is also
-a channel for each queue, for its lanes, and each consumer has a channel of its own.
+A consumer registers its lists in the set ``polled-lists``, and a producer that pushes to one of them publishes the
+list's name on a common channel. There is also a channel for each queue, for its lanes, and each consumer has a channel
+of its own.
 
 If every idle consumer answered every wakeup, each message would cost many claims. Consumers of the same lists therefore
-form a *rotation*, in which they take turns. The member whose turn it is receives the wakeups for the lists. The other
+form a rotation, in which they take turns. The member whose turn it is receives the wakeups for the lists. The other
 members *stand by*: they unsubscribe from the common channel, and only poll at regular intervals. A consumer joins the
 rotation after a wakeup for which another consumer was faster. A member's turn ends when it receives a message, and the
 next member begins its turn with a claim. The rotation only spares requests: no message depends on it.

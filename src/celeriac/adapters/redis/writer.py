@@ -1,11 +1,11 @@
 """Storing new messages in Redis in one round trip, without storing them twice if the reply is lost.
 
-This is the last part of a publish on Redis. The leader of a `SendQueue` (see `celeriac.adapters.redis.sends`) passes
-the waiting *sends*, each of which holds the messages of one call, to a `MessageWriter`. The writer stores them in one
-request: with LPUSH commands, or with the script ``publish.lua`` if a message belongs in a lane.
+This is the last part of a publish on Redis. The thread that leads a `SendQueue` (see `celeriac.adapters.redis.sends`)
+passes the waiting sends to a `MessageWriter`. The writer stores them in one request: with LPUSH commands, or with the
+script ``publish.lua`` if a message belongs in a lane.
 
 If the connection fails before the reply arrives, the messages may or may not be stored, and sending them again could
-run the tasks twice. Each request therefore also writes its number to the writer's *marker*, a key that soon expires.
+run the tasks twice. Each request therefore also writes its number to the *writer's marker*, a key that soon expires.
 After a lost reply, the writer connects again and has the server close the old connection, so that the request cannot
 still arrive. It then reads the marker, and repeats the request only if the number is not there. On a server that
 forbids closing connections, a message may still be stored twice. A request that too few replicas have confirmed is

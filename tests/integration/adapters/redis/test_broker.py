@@ -894,7 +894,7 @@ class TestUnanswered:
 
 
 class TestLeaseRenewal:
-    def test_a_sweep_uses_the_step_timeout_instead_of_a_longer_socket_timeout(self, make, proxy, monkeypatch):
+    def test_a_sweep_uses_the_settle_timeout_instead_of_a_longer_socket_timeout(self, make, proxy, monkeypatch):
         monkeypatch.setattr(redis_broker, "SETTLE_S", 0.5 * scale())
         broker = make(f"redis://{proxy.host}:{proxy.port}/0", socket_timeout=30)
         broker.sweep()

@@ -1,11 +1,10 @@
 """A single Redis connection: server discovery (standalone, failover list, Sentinel or Cluster), handshake and commands.
 
-A *failover list* is a URL with several independent servers, of which one is used at a time. With such a list or a
-cluster, all connections of a process have to use the same server, which they record in a shared `ServerInUse`. With
-Sentinel, each connection asks the sentinels for the master.
+With a failover list or a cluster, all connections of a process have to use the same server, which they record in a
+shared `ServerInUse`. With Sentinel, each connection asks the sentinels for the master.
 
-In this module, a *slot* is a cluster's hash slot, and `share_s` is the part of the connect
-timeout that one server may use up before the next is tried.
+A cluster assigns its keys to servers by hash slot. Throughout this module, `share_s` is the part of the connect timeout
+that one server may use up before the next is tried.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Supported schemes are redis://, rediss://, valkey://, valkeys://, redis+socket:/
 parameters are transport options.
 
 A URL may name several servers, separated by semicolons. These are the sentinels with sentinel://, and the servers of a
-cluster with the option ``cluster``. Otherwise they are a *failover list*: independent servers, used one at a time.
+cluster with the option ``cluster``. Otherwise they are a failover list.
 """
 
 from __future__ import annotations
