@@ -290,8 +290,8 @@ class PolledChords(ChordStore):
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Store a header result. Return all header results if this task completed the chord, else None.
 
-        The steps are to store the result, to poll for the others, and to stand for election. A task that runs again
-        after it was elected skips all three, and gets the results again.
+        The task stores its result, polls for the others, and stands for election. A task that runs again after it was
+        elected skips all three, and gets the results again.
         """
         kv = self._kv
         group_id = part.group_id

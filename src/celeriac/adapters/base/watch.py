@@ -21,7 +21,7 @@ _RECHECK_MAX = 4096
 
 
 class WatchState:
-    """The task ids of one watch and their pending updates. Guarded by the lock of its store.
+    """The task ids of one watch and their pending updates. Protected by the lock of its store.
 
     Args:
         updates_max: How many pending updates of one task are kept; the oldest are dropped. Keep only one unless records

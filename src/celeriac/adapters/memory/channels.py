@@ -14,7 +14,7 @@ class MemoryChannels:
     def __init__(self) -> None:
         self.folder: str | None = None
         self._listeners: set[_Listener] = set()
-        # Guards the set, and keeps a thread from writing to a descriptor that another one has just closed.
+        # Protects the set, and keeps a thread from writing to a descriptor that another one has just closed.
         self._lock = threading.RLock()
 
     def open(self) -> None:

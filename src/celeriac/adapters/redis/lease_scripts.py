@@ -164,7 +164,7 @@ class SettleBatch:
         """The digests in `inspected`, as a set for the script."""
 
         self.unprocessed: Sequence[int | str] = ()
-        """The keys of the claims that were never handed to the caller, and that this request returns to their queues."""
+        """The keys of the claims that were never handed to the caller, and that this request requeues."""
         self.delayed: Sequence[str] = ()
         """The tags of the claims that this request moves to the due set."""
 

@@ -1,33 +1,41 @@
-"""Maintenance of a Redis store, performed by one process at a time: the janitor.
+"""The sweeps of the janitor, and how one process at a time gets that role.
 
-The janitor requeues the claims of dead lease owners, and removes expired data. It sweeps every two seconds, and at the
-moment when a lease ends. The other processes try to take over as often, or less often if there are many of them. Every
-sweep also promotes the delayed messages that are due, which means that it moves them to their lists. Normally one
-worker wakes up to do that (``timers.lua``), but that worker may be gone.
+The messages of a dead worker have to be requeued, and expired data has to be removed. Redis does neither by itself, so
+every worker calls `RedisJanitor.sweep` regularly. Each sweep begins with ``janitor.lua``, which promotes the delayed
+messages that are due. Normally one worker wakes up to do that (``timers.lua``), but that worker may be gone.
 
-A lease owner is an open broker that claims messages. Its inboxes are the lists into which its blocked connections move
-messages before they claim them, so the janitor empties those too. A janitor has its role for a term, which each of its
-sweeps renews. If it is the only worker and is idle, it may *rest*: it skips its sweeps for a few seconds.
+If every worker did the remaining work too, its cost would grow with their number. The script therefore gives the role
+of janitor to one of them for a limited time, its term, which each of its sweeps renews. Only the janitor is told what
+work there is. It requeues the claims and the inboxes of dead owners, restores Celery's overdue claims (`overdue.py`),
+repairs lanes, and removes expired cancellations, reply lists and dead letters.
 
-It also restores messages that Celery workers have held for longer than the visibility timeout. This follows Celery's
-procedure: under its mutex, each message goes to the front of its list, marked as redelivered. A message that no queue
-is bound to receive becomes a dead letter, where Celery would drop it.
+| Case | What happens | Why |
+|---|---|---|
+| Usually | A sweep every `_PAUSE_S`, or `_SWEEPS_PER_LEASE` in a short lease. | A lost timer or wakeup delays little. |
+| A lease or a delay ends sooner | The next sweep is at that moment. | Its messages do not wait for a pause. |
+| A sweep fails or finds work | The next one is after `_BUSY_PAUSE_S`. | Recovery does not stall. |
+| Another server can take over | Every pause is `_BUSY_PAUSE_S`. | A failover is noticed quickly. |
+| The only worker is idle | It *rests*: it skips its sweeps for less than a lease. | Idling costs few requests. |
+| The program runs no node | Its `take` sweeps every `_SWEEP_IN_TAKE_EACH_S`. | Nothing else would. |
+| Another process is the janitor | All others together try `_TAKEOVERS_PER_S` times a second. | A fleet costs little. |
+| The janitor is silent | Its term ends `_TERM_EXTRA_S` after its pause. | Another process takes over. |
+| Nobody has swept for half a lease | No lease ends for one lease. | In an outage, no worker could renew. |
+| The same, at a process's start | Leases end as usual. | Perhaps no worker was running. |
+| There is much work | It is cut at the limits below, and the next sweep goes on. | A script blocks the server. |
+| One part of the work fails | The other parts are still done. | Foreign data can make it fail every time. |
+| An owner has died | Its inboxes are emptied for `_INBOX_FOR_S`. | Its connections may still get messages. |
+| A message has crashed twice | It is delayed by `_PAUSE_AFTER_CRASH_S`. | Its last run does not follow at once. |
 """
 
 from __future__ import annotations
 
-import hashlib
-import json
-import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from celeriac._core.model.errors import BrokerRejected
 from celeriac._core.system.fork import after_fork_each
-from celeriac._core.wire.envelope import list_level
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.redis.cancellations import CancellationExpirer
 from celeriac.adapters.redis.client.errors import check_replies
@@ -35,183 +43,49 @@ from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.dead_letters import RedisDeadLetters
 from celeriac.adapters.redis.diagnostics import log_bad_keys, log_sweep_failure
-from celeriac.adapters.redis.exchanges import RedisBindings
 from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.adapters.redis.overdue import Restorer
 
-_MUTEX_MS = 30_000
-"""Lifetime of the mutex, which is the delay if a janitor dies holding it. Each restore checks that it is still held."""
-_BATCH = 100
-_MARK_LENGTH = 5
-_UNREADABLE = "unreadable"
-
-
-class _Destination(NamedTuple):
-    """The lists to which a message is restored, or the dead letter that it becomes if there are none."""
-
-    lists: list[str]
-    raw: bytes
-    level: int = 0
-    queue: str = ""
-    id: str = ""
-    task: str = ""
-    reason: str = ""
-
-
-class Restorer:
-    """Restores overdue claims in batches. Used by the janitor; not thread-safe.
-
-    Args:
-        visibility_s: Celery's ``visibility_timeout``.
-    """
-
-    def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, visibility_s: float) -> None:
-        self._shared = shared
-        self._keys = keys
-        self._visibility_s = visibility_s
-
-    def restore(self, ends_at: float) -> int:
-        """Restore one batch, stopping at `ends_at` (monotonic). Return the count, or 0 if the mutex is taken."""
-        keys = self._keys
-        shared = self._shared
-        token = secrets.token_hex(16)
-        names = [keys.own_prefix, keys.unacked_mutex, keys.unacked, keys.unacked_index]
-        has_mutex, *response = shared.eval(
-            script("list_overdue"), names, [token, _MUTEX_MS, self._visibility_s, _BATCH]
-        )
-        if not has_mutex:
-            return 0
-
-        count = 0
-        bindings = RedisBindings(shared, keys)
-        try:
-            # Each message is pushed to the front, so reverse order puts the oldest claim first.
-            for tag, value in reversed(list(zip(response[::2], response[1::2], strict=True))):
-                destination = self._destination(value, bindings)
-                count += shared.eval(
-                    script("restore"),
-                    [*names, *destination.lists],
-                    [
-                        token,
-                        tag,
-                        value,
-                        self._visibility_s,
-                        destination.raw,
-                        destination.queue,
-                        destination.level,
-                        destination.id,
-                        destination.task,
-                        destination.reason,
-                    ],
-                )
-                if time.monotonic() > ends_at:
-                    break
-        finally:
-            shared.eval(script("delete_if_equal"), [keys.unacked_mutex], [token])
-        return count
-
-    def _destination(self, value: bytes, bindings: RedisBindings) -> _Destination:
-        """Return the destination of a registry entry."""
-        try:
-            envelope, exchange, key = json.loads(value)
-            level = _level(envelope, self._keys)
-            raw = _redelivered(envelope)
-        except (ValueError, TypeError, LookupError, RecursionError, AttributeError) as exc:
-            digest = hashlib.sha256(value).hexdigest()[:16]
-            return _Destination(
-                [],
-                value,
-                queue=_UNREADABLE,
-                id=f"{_UNREADABLE}-{digest}",
-                reason=f"an entry in the unacked registry is not a valid message: {exc}",
-            )
-
-        exchange = _text(exchange)
-        key = _text(key)
-        queues = bindings.queues_of(exchange, key)
-        if queues:
-            return _Destination([self._keys.list_of(queue, level) for queue in queues], raw)
-
-        headers = envelope["headers"]
-        return _Destination(
-            [],
-            raw,
-            level,
-            key or exchange,
-            _text(headers.get("id") or envelope["properties"].get("correlation_id")),
-            _text(headers.get("task")),
-            f"exchange {exchange!r} has no queue for the routing key {key!r}; if revived, the message goes to this dead letter's queue",
-        )
-
-
-def _text(value: object) -> str:
-    """Convert a value to text that is valid UTF-8. None becomes the empty string."""
-    return "" if value is None else str(value).encode("utf-8", "replace").decode()
-
-
-def _level(envelope: dict[str, Any], keys: RedisKeys) -> int:
-    """Return the level of a message, clamping its priority to the range 0 to 9."""
-    number = envelope["properties"].get("priority")
-    if not isinstance(number, int):
-        return keys.levels[0]
-    try:
-        return list_level(min(max(number, 0), 9), keys.levels)
-    except BrokerRejected:
-        return keys.levels[0]
-
-
-def _redelivered(envelope: dict[str, Any]) -> bytes:
-    """Mark the envelope as redelivered, increment its delivery count and encode it."""
-    headers = envelope["headers"]
-    properties = envelope["properties"]
-    headers["redelivered"] = True
-    properties["delivery_info"]["redelivered"] = True
-    # The mark of a new message is ``[1, null, 0, 0, 0]``. Its third element counts the deliveries.
-    mark = envelope.get("celeriac")
-    if isinstance(mark, list) and len(mark) == _MARK_LENGTH and isinstance(mark[2], int):
-        mark[2] += 1
-    return json.dumps(envelope).encode()
-
-
-# The usual pause between sweeps. A sweep comes sooner if a lease ends before then.
 _PAUSE_S = 2.0
-# The pause while sweeps fail or find work, and where another server can take over, which must be noticed quickly.
 _BUSY_PAUSE_S = 0.5
 _SWEEPS_PER_LEASE = 3
-# A janitor that is silent for this much longer than its pause is replaced.
+_SWEEP_IN_TAKE_EACH_S = 0.5
+_DEAD_LETTERS_EACH_S = 60.0
+"""The interval between checks for expired dead letters, whose lifetime is measured in days."""
+
+_REST_S = 4.2
+"""The longest pause between two sweeps during a rest."""
+_FAILOVER_REST_S = 0.7
+"""The same where another server can take over."""
+_REST_MARGIN_S = 1.8
+"""A rest ends this long before the lease of a worker that has started meanwhile can end."""
+_MAY_REST = 2
+"""The role that ``janitor.lua`` returns to a janitor that may rest. It is 1 for any other janitor, and else 0."""
+
 _TERM_EXTRA_S = 1.0
-# Maximum due messages promoted per sweep. Consumers also promote the messages that they need.
-_PROMOTE_MAX = 1024
-# Maximum claims of one dead owner that are requeued per script call.
-_RETURN_MAX = 512
-# Maximum batches per sweep, to keep sweeps short. The rest waits for the next sweep.
-_BATCHES_MAX = 8
-# Time limit of a sweep, for distant servers. The sweeping thread also has a lease to renew.
-_SWEEP_S_MAX = 1.0
-# The blocked connection of a dead machine can still receive a message until the server notices that it is gone.
-_INBOX_FOR_S = 120.0
-# Delay before the run that follows the second crash. After more crashes the message is delivered at once, to be
-# dead-lettered.
-_PAUSE_AFTER_CRASH_S = 1.0
-# Target rate of takeover attempts per second, summed over all other processes.
 _TAKEOVERS_PER_S = 5.0
 _TAKEOVER_PAUSE_MIN_S = 0.4
 _TAKEOVER_PAUSE_MAX_S = 30.0
-# Interval between checks for expired dead letters, whose lifetime is measured in days.
-_DEAD_LETTERS_EACH_S = 60.0
-_REPLIES_MAX = 200
-# Lanes of one queue that are checked per sweep.
-_LANES_MAX = 100
-_SWEEP_IN_TAKE_EACH_S = 0.5
-# Half a lease without any sweep counts as an outage, but never less than this.
 _OUTAGE_MIN_S = 1.0
-# The longest pause between the sweeps of the only worker while it is idle.
-_REST_S = 4.2
-# The same where another server can take over, which must be noticed quickly.
-_FAILOVER_REST_S = 0.7
-# A rest ends this long before the lease of a worker that has started meanwhile can end.
-_REST_MARGIN_S = 1.8
-# The role that ``janitor.lua`` returns to a janitor that may rest. It is 1 for any other janitor, and 0 for the others.
-_MAY_REST = 2
+"""A shorter time without a sweep never counts as an outage, however short the lease is."""
+
+_PROMOTE_MAX = 1024
+"""The most due messages that a sweep promotes. Consumers also promote the messages that they need."""
+_RETURN_MAX = 512
+"""The most claims of one dead owner that are requeued in one batch, which is one script call."""
+_BATCHES_MAX = 8
+"""The most batches that a sweep requeues or restores."""
+_SWEEP_S_MAX = 1.0
+"""The time limit of a sweep, for distant servers. The sweeping thread also has a lease to renew."""
+_REPLIES_MAX = 200
+"""The most reply lists that a sweep removes."""
+_LANES_MAX = 100
+"""The most lanes of one queue that a sweep checks."""
+
+_INBOX_FOR_S = 120.0
+"""The blocked connection of a dead machine can still receive a message until the server notices that it is gone."""
+_PAUSE_AFTER_CRASH_S = 1.0
+"""After more than two crashes, the message is delivered at once, to become a dead letter."""
 
 
 class _Work(NamedTuple):
@@ -286,7 +160,7 @@ class RedisJanitor:
         rest_max_s = _FAILOVER_REST_S if shared.address.can_fail_over else _REST_S
         self._rest_s = min(rest_max_s, lease_s - _REST_MARGIN_S)
         self._rest_until = 0.0
-        """The monotonic end of a *rest*, during which the only worker skips its sweeps for as long as it is idle."""
+        """The monotonic end of the rest, which applies only while the worker is idle."""
 
         self.is_janitor = False
         """Whether this process was the janitor at the last sweep."""
@@ -377,10 +251,7 @@ class RedisJanitor:
         return work
 
     def _run_work(self, work: _Work) -> int:
-        """Do the pending work and return the number of messages requeued.
-
-        Data written by other programs can make one part fail every time, so a failure does not stop the other parts.
-        """
+        """Do the pending work and return the number of messages requeued."""
         self._run_part("check the lanes", partial(self._repair_lanes, work))
         self._batches = _BATCHES_MAX
         self._ends_at = time.monotonic() + _SWEEP_S_MAX
@@ -469,8 +340,8 @@ def requeue_batches(
     """
     requeue = script("requeue_claims")
     names = [keys.own_prefix, keys.prefix, keys.unacked, keys.unacked_index]
-    rest: list[str | float] = [keys.sep, _RETURN_MAX, _INBOX_FOR_S, _PAUSE_AFTER_CRASH_S, int(avoids_lists)]
-    replies = check_replies(shared.run([requeue.command(names, [owner, *rest, *keys.levels]) for owner in owners]))
+    common: list[str | float] = [keys.sep, _RETURN_MAX, _INBOX_FOR_S, _PAUSE_AFTER_CRASH_S, int(avoids_lists)]
+    replies = check_replies(shared.run([requeue.command(names, [owner, *common, *keys.levels]) for owner in owners]))
     return [(int(count), int(more)) for count, more in replies]
 
 

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import json
 import time
+from contextlib import closing
 
 import pytest
 from redis.exceptions import OutOfMemoryError
 
 from celeriac._core.model.message import Message
 from celeriac._core.wire.envelope import encode_envelope, list_level
-from celeriac.adapters.redis import sweep
+from celeriac.adapters.redis import overdue, sweep
 from celeriac.adapters.redis.admin import RedisAdmin
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.dead_letters import RedisDeadLetters
 from celeriac.adapters.redis.keys import RedisKeys, claim_tag
-from celeriac.adapters.redis.sweep import RedisJanitor, Restorer
+from celeriac.adapters.redis.overdue import Restorer
+from celeriac.adapters.redis.sweep import RedisJanitor
 from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
@@ -205,7 +207,131 @@ def test_an_idle_sweep_is_one_round_trip(store):
     assert store.line.trips == trips + 1
 
 
-# ---------------------------------------------------------------- what dead holders had
+@pytest.mark.parametrize(("owners", "pause_s"), [(50, 10), (500, 30)])
+def test_the_more_workers_there_are_the_less_often_each_tries_to_take_over(store, owners, pause_s):
+    store.client.zadd(store.keys.leases, {f"o{number}": time.time() + 1000 for number in range(owners)})
+    store.janitor("first").sweep()
+    second = store.janitor("second")
+
+    before = time.monotonic()
+    second.sweep()
+    assert before + pause_s <= second._takeover_at <= time.monotonic() + pause_s
+
+
+# ---------------------------------------------------------------- when it sweeps
+
+
+@pytest.mark.parametrize(("lease_s", "pause_s"), [(30, 2), (3, 1), (0.3, 0.5)])
+def test_a_short_lease_shortens_the_pause_between_sweeps(store, lease_s, pause_s):
+    janitor = store.janitor(lease_s=lease_s)
+    janitor.sweep()
+    assert janitor.next_sweep_s() == pause_s
+
+
+def test_a_sweep_that_has_found_work_is_soon_followed_by_another(store):
+    store.celery_claim("a", 4000)
+    janitor = store.janitor()
+    janitor.sweep()
+    assert janitor.next_sweep_s() == 0.5
+    janitor.sweep()
+    assert janitor.next_sweep_s() == 2
+
+
+def test_pauses_and_rests_are_short_where_another_server_can_take_over(store):
+    address = RedisAddress.parse(f"{store.url};redis://127.0.0.1:1/0", {})
+    with closing(SharedRedisConnection(address)) as line:
+        janitor = store.janitor(line=line)
+        store.owner("me", ended_s=-1000)
+        janitor.sweep(is_idle=True)
+
+    assert janitor.next_sweep_s() == 0.5
+    assert 0 < janitor._rest_until < time.monotonic() + 1
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_no_lease_ends_after_a_time_without_sweeps_unless_the_process_is_new(store, is_new):
+    janitor = store.janitor(lease_s=1000)
+    if not is_new:
+        janitor.sweep()
+    store.client.delete("celeriac:1:swept")  # it expires during an outage
+    store.owner("silent", ["a"])
+    assert janitor.sweep() == (1 if is_new else 0)
+
+
+def test_a_short_lease_does_not_make_every_pause_an_outage(store, monkeypatch):
+    monkeypatch.setattr(sweep, "_OUTAGE_MIN_S", 600)
+    store.janitor(lease_s=0.2).sweep()
+    assert store.client.ttl("celeriac:1:swept") > 100
+
+
+def test_a_consumer_without_a_node_sweeps_only_when_its_interval_has_passed(store, monkeypatch):
+    janitor = store.janitor()
+    janitor.sweep()
+    store.owner("dead", ["a"])
+
+    monkeypatch.setattr(sweep, "_SWEEP_IN_TAKE_EACH_S", 600)
+    assert janitor.sweep_if_due() == 0
+    monkeypatch.setattr(sweep, "_SWEEP_IN_TAKE_EACH_S", -1)
+    assert janitor.sweep_if_due() == 1
+
+
+def test_dead_letters_are_checked_rarely_unless_the_last_check_has_removed_some(store, monkeypatch):
+    monkeypatch.setattr(sweep, "_DEAD_LETTERS_EACH_S", time.monotonic() / 2)  # the first check is due, and no other
+    janitor = store.janitor(dead_expires_s=-1)
+    for name in ("first", "second"):
+        store.celery_claim(name, 4000, exchange="gone")
+        janitor.sweep()
+        assert not store.admin.dead(None, 10)
+
+    janitor.sweep()
+    store.celery_claim("third", 4000, exchange="gone")
+    janitor.sweep()
+    assert len(store.admin.dead(None, 10)) == 1
+
+
+# ---------------------------------------------------------------- how much a sweep does
+
+
+@pytest.mark.parametrize("claimed_by", ["Celeriac", "Celery"])
+def test_a_sweep_stops_after_its_batches_and_the_next_one_goes_on(store, monkeypatch, claimed_by):
+    monkeypatch.setattr(sweep, "_RETURN_MAX", 1)
+    monkeypatch.setattr(overdue, "_CLAIMS_PER_BATCH", 1)
+    names = [f"m{number}" for number in range(10)]
+    if claimed_by == "Celeriac":
+        store.owner("dead", names)
+    else:
+        for name in names:
+            store.celery_claim(name, 4000)
+
+    janitor = store.janitor()
+    assert [janitor.sweep(), janitor.sweep()] == [8, 2]
+
+
+def test_a_sweep_that_has_used_up_its_time_leaves_the_work_to_the_next(store, monkeypatch):
+    store.owner("dead", ["a"])
+    janitor = store.janitor()
+
+    monkeypatch.setattr(sweep, "_SWEEP_S_MAX", -1)
+    assert janitor.sweep() == 0
+    monkeypatch.setattr(sweep, "_SWEEP_S_MAX", 600)
+    assert janitor.sweep() == 1
+
+
+def test_a_sweep_removes_a_limited_number_of_reply_lists(store):
+    store.client.zadd(store.keys.replies, {f"gone {number}": 1.0 for number in range(250)})
+    store.janitor().sweep()
+    assert store.client.zcard(store.keys.replies) == 50
+
+
+def test_a_part_of_a_sweep_that_fails_does_not_stop_the_others(store):
+    store.celery_claim("a", 4000)
+    store.client.set("unacked", "no hash")
+    store.client.zadd(store.keys.replies, {"gone": 1.0})
+    store.janitor().sweep()
+    assert not store.client.exists(store.keys.replies)
+
+
+# ---------------------------------------------------------------- what dead owners had
 
 
 def test_claims_of_a_dead_owner_return_oldest_first_and_ahead_of_the_backlog(store):
@@ -256,6 +382,15 @@ def test_a_message_that_reaches_the_inbox_of_a_swept_owner_is_recovered(store):
     store.client.lpush(store.keys.inbox("dead", 0, "q"), store.envelope("late"))
     assert janitor.sweep() == 1
     assert store.ids() == ["late", "a"]
+
+
+def test_the_inboxes_of_a_dead_owner_are_checked_by_many_later_sweeps(store):
+    store.owner("dead")
+    janitor = store.janitor()
+    for _ in range(5):
+        janitor.sweep()
+    store.client.lpush(store.keys.inbox("dead", 0, "q"), store.envelope("late"))
+    assert janitor.sweep() == 1
 
 
 def test_nothing_is_left_of_a_dead_owner_in_the_end(store, monkeypatch):
