@@ -939,20 +939,20 @@ def test_only_a_lone_acknowledgement_leaves_the_claim_to_blocked_connections(bro
         consumer = BrokerConsumer(broker, Committer(broker, None, print), queues, selector, SystemClock(), print)
         got = []
 
-        def step() -> bool:
+        def advance() -> bool:
             consumer.want(4)
             broker.wakeups.rearm()
             if selector.select(0):
                 consumer.on_wakeup()
-            got.extend(each for event in consumer.step() for each in event.deliveries)
+            got.extend(each for event in consumer.advance() for each in event.deliveries)
             consumer.want(4)
             return consumer._next_claim() is None and broker.wakeups.listener.is_armed
 
         broker.publish([message("first", lane=lane, ordered=bool(lane))])
-        eventually(lambda: step() and got)
+        eventually(lambda: advance() and got)
         consumer.settle([Settlement(got[0].receipt, Ack(), follow_ups=follow_ups)], ())
         assert (consumer._next_claim() is not None) == claims
-        step()
+        advance()
         broker.publish([message("second")])
-        eventually(lambda: step() and "second" in ids(got))
+        eventually(lambda: advance() and "second" in ids(got))
         consumer.close()
