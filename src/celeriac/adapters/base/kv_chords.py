@@ -1,9 +1,8 @@
 """Chords on a key-value store: counted if it has atomic operations, and otherwise polled.
 
-A chord is a group of tasks, the *header*, followed by a task, the *body*, which receives their results. Each header
-task adds its result to the store. One of them *completes* the chord: it gets all results, and its worker sends the
-body. `CountedChords` and `PolledChords` choose that task in different ways. In this module, a *slot* is a numbered key
-that one header task takes in order to be counted. It has nothing to do with the slots of a pool.
+Each header task adds its result to the store. One of them completes the chord: it gets all results, and its worker
+sends the body. `CountedChords` and `PolledChords` choose that task in different ways. A *chord slot* is a numbered key
+that one header task takes in order to be counted.
 
 No key grows with the size of the header, and every operation can be repeated after a crash.
 """
@@ -117,9 +116,9 @@ def _store_result(store: Callable[[bytes], object], result: _Result) -> None:
 
 def task_ids_of(tree: Any) -> list[str]:
     """Return the task ids in a saved group, ``[[id, parent], members]``. For a single task, the members are None."""
-    node, members = tree
+    ids, members = tree
     if members is None:
-        task_id, *_ = node
+        task_id, *_ = ids
         return [task_id]
     return [task_id for member in members for task_id in task_ids_of(member)]
 
@@ -291,8 +290,8 @@ class PolledChords(ChordStore):
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Store a header result. Return all header results if this task completed the chord, else None.
 
-        The steps are to store the result, to poll for the others, and to stand for election. A task that runs again
-        after it was elected skips all three, and gets the results again.
+        The task stores its result, polls for the others, and stands for election. A task that runs again after it was
+        elected skips all three, and gets the results again.
         """
         kv = self._kv
         group_id = part.group_id

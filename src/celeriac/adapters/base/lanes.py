@@ -21,8 +21,8 @@ _T = TypeVar("_T")
 class Alternation:
     """Which side goes next in one consumer's claims from one queue and priority.
 
-    The *keyed* side has the lanes that are not ordered. The *plain* side has all other messages, and goes first. The
-    turn is remembered between claims, or the same side would get every claim of one message.
+    The keyed side has the lanes that are not ordered. The plain side has all other messages, and goes first. The turn
+    is remembered between claims, or the same side would get every claim of one message.
     """
 
     def __init__(self) -> None:
@@ -64,6 +64,6 @@ def check_lane_names(names: Iterable[str]) -> None:
 
 
 def is_retry_in_lane(settled: Message, follow_up: Message) -> bool:
-    """Return whether a follow-up inherits the place of an acknowledged message in its ordered lane."""
+    """Return whether a follow-up inherits the position of an acknowledged message in its ordered lane."""
     is_same = (settled.id, settled.queue, settled.lane) == (follow_up.id, follow_up.queue, follow_up.lane)
     return is_same and settled.ordered and follow_up.ordered and bool(settled.lane)

@@ -1,24 +1,23 @@
 """The Redis broker, which uses Celery's keys so that senders and workers of both can share its queues.
 
 It handles ``redis://``, ``rediss://``, ``redis+socket://``, ``sentinel://`` and related URLs. A queue is a set of Redis
-lists, one for each range of priorities, and each message is a JSON envelope (`celeriac._core.wire.envelope`).
-`celeriac.adapters.redis.keys` lists all keys.
+lists, one for each level. `celeriac.adapters.redis.keys` lists all keys.
 
 `RedisBroker` implements the methods of `Broker` by combining other modules:
 
 - `publish` pushes the envelopes onto their lists (`celeriac.adapters.redis.publish`).
-- `take` and `settle` run a *step*: one Lua script that atomically settles finished messages and claims new ones
-  (`celeriac.adapters.redis.claims`). With many queues, a *survey* first finds those that are not empty
+- `take` and `settle` run one Lua script that atomically settles finished messages and claims new ones
+  (`celeriac.adapters.redis.claims`). With many queues, a survey first finds those that are not empty
   (`celeriac.adapters.redis.survey`).
-- While the queues are empty, a *listener* waits on connections of its own, which claim a message as soon as it arrives
-  (`celeriac.adapters.redis.listening`). Such messages are *buffered* until the next `take` or `settle` returns them.
+- While the queues are empty, a `RedisQueueListener` waits on connections of its own, which claim a message as soon as
+  it arrives (`celeriac.adapters.redis.listening`). Such messages are buffered until the next `take` or `settle` returns
+  them.
 - `extend` renews the lease on the claimed messages (`celeriac.adapters.redis.leases`).
-- `sweep` requeues the messages of dead workers. One process at a time, the *janitor*, does that for all
-  (`celeriac.adapters.redis.sweep`).
+- `sweep` requeues the messages of dead workers, if this process is the janitor (`celeriac.adapters.redis.sweep`).
 
-Apart from the listener's connections, a broker has three for this work. The *shared* connection carries steps and
-ordinary publishes. The *bulk* connection carries large publishes, and the *maintenance* connection carries lease
-renewals and sweeps, so that neither delays a step.
+Apart from the listener's connections, a broker has three for this work. The shared connection carries settlements,
+claims and ordinary publishes. The bulk connection carries large publishes, and the maintenance connection carries lease
+renewals and sweeps, so that neither delays a claim.
 """
 
 from __future__ import annotations
@@ -121,7 +120,7 @@ class RedisBroker(Broker):
         shared = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
         # The thread that renews the lease also sweeps, so no reply may be awaited long enough for the lease to expire.
         bounded = replace(address, timeout_s=min(SETTLE_S, address.timeout_s))
-        # Background traffic uses the maintenance connection, so that it never delays a step.
+        # Background traffic uses the maintenance connection, so that it never delays a claim.
         maintenance = SharedRedisConnection(bounded, "celeriac-maintenance")
         self._bulk = SharedRedisConnection(address, f"celeriac-{secrets.token_hex(6)}")
 
@@ -189,7 +188,7 @@ class RedisBroker(Broker):
             durability="process",
             shared=True,
             ordered=True,
-            priorities=len(keys.steps),
+            priorities=len(keys.levels),
             delays=True,
             batch_is_atomic=True,
             # A commit is atomic if the results are on this server, or if the option ``result_backend`` is None, so that
@@ -321,7 +320,7 @@ class RedisBroker(Broker):
         if active is not None:
             active.repeat_wakeups()
 
-        if not got and self._claims.owner.held:
+        if not got and self._claims.owner.unacked:
             # An owner with an expired lease gets nothing until a sweep has reclaimed its messages.
             self._janitor.sweep_if_due()
 
@@ -332,7 +331,7 @@ class RedisBroker(Broker):
         return got
 
     def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
-        """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic step."""
+        """Commit verdicts, result records and follow-ups, and claim the next messages, in one atomic request."""
         if then_take is None:
             return self._claims.settle_and_claim(settlements, NO_DEMAND) if settlements else SettleResult()
 
@@ -346,10 +345,10 @@ class RedisBroker(Broker):
             raise
 
         if buffered:
-            # The step may have found the lease lost. The buffered messages were reclaimed then, and may be in its
+            # The request may have found the lease lost. The buffered messages were reclaimed then, and may be in its
             # reply.
-            held = self._claims.owner.held
-            buffered = [one for one in buffered if one.receipt.key in held]
+            unacked = self._claims.owner.unacked
+            buffered = [one for one in buffered if one.receipt.key in unacked]
 
         self.wakeups.note_demand(then_take.limit - len(buffered) - len(settled.deliveries))
         return SettleResult(settled.stale, (*buffered, *settled.deliveries)) if buffered else settled
@@ -362,7 +361,7 @@ class RedisBroker(Broker):
         notice = None if listener is None else listener.idle_notice()
 
         claims_from_many = len(queues) > FEW_QUEUES and limit > 0
-        # A fixed order is exact only if each step examines all queues.
+        # A fixed order is exact only if each claim examines all queues.
         uses_survey = claims_from_many and not is_partial and not self._queue_order.is_fixed
         if uses_survey:
             now = time.time()

@@ -1,9 +1,7 @@
 """Dead and parked letters on Redis. ``dead_letters.lua`` describes their storage.
 
-A *letter* is a message that a worker has taken out of its queue and stored under a *number*. It is a dead letter, on
-which the worker has given up, a failure that is kept for a retry, or a *parked* task, for which the worker lacks the
-code. Dead letters and failures are also in an *index*, which groups them by task and error, and orders them by their
-*position*, the time of their burial in microseconds (`celeriac.adapters.base.failures`).
+Each letter is stored under a number. Dead letters and failures are also in an index, which groups them by task and
+error, and orders them by their positions (`celeriac.adapters.base.failures`).
 """
 
 from __future__ import annotations
@@ -196,7 +194,7 @@ def read_letters(
 
 def parse_dead_letter(text: bytes, buried_at: float) -> DeadLetter:
     """Decode a stored dead letter."""
-    # The envelope follows a line of JSON: [queue, priority step, task id, task, reason, parked, deliveries, crashes].
+    # The envelope follows a line of JSON: [queue, level, task id, task, reason, parked, deliveries, crashes].
     head, _, raw = text.partition(b"\n")
     try:
         queue, _, _, _, reason, parked, _, crashes = _decode_header(head.decode("utf-8", "replace"))

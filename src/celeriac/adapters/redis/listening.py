@@ -1,12 +1,12 @@
 """The two ways in which a broker waits for messages: through a node's descriptor, or in a blocking `take`.
 
 Both use a `RedisQueueListener`, whose connections block on the queues' lists and claim messages as they arrive. A
-connection stops blocking once it has delivered, and to *arm* the listener is to make its connections block again. To
-*poll* is to make an ordinary claim, which finds the messages that no blocked connection receives.
+connection stops blocking once it has delivered, so the listener has to be armed again. A poll finds the messages that
+no blocked connection receives.
 
-A node gets its messages only from the broker's `take` and `settle`. `RedisWakeups` therefore *buffers* the messages
-that its listener has claimed, until one of those calls returns them. Arming takes time, so after a delivery it is put
-off until the node has dispatched the messages and calls `rearm`.
+A node gets its messages only from the broker's `take` and `settle`. `RedisWakeups` therefore buffers the messages that
+its listener has claimed, until one of those calls returns them. Arming takes time, so after a delivery it is put off
+until the node has dispatched the messages and calls `rearm`.
 """
 
 from __future__ import annotations
@@ -176,10 +176,10 @@ class RedisWakeups(Wakeups):
         That is assumed only if connections block on all lists, and this process holds a single message, which has no
         lane. Settling a message with a lane could make the next one of that lane ready.
         """
-        held = self._claims.owner.held
-        if len(held) != 1 or self.listener is None or not self.listener.blocks_on_all:
+        unacked = self._claims.owner.unacked
+        if len(unacked) != 1 or self.listener is None or not self.listener.blocks_on_all:
             return False
-        return not any(claim.delivery.message.lane for claim in list(held.values()))
+        return not any(claim.delivery.message.lane for claim in list(unacked.values()))
 
     def idle_s(self) -> float:
         """Return for how many seconds nothing can change without a wakeup."""
