@@ -290,7 +290,7 @@ def shielded() -> ShieldedBlock:
 def changed(name: str, /) -> bool:
     """Return whether to take the new path of a change to the code: False while recorded calls lie ahead.
 
-    A task that began with the old code may have passed this place already. Its journal then has calls that this run has
+    A task that began with the old code may have passed this point already. Its journal then has calls that this run has
     not reached yet, and the task has to take the old path again.
 
     The answer is recorded at each use. So in a loop it is False for the cycles that are over, and True from then on.
@@ -310,7 +310,7 @@ def done(name: str, /) -> bool:
     In an error handler of the body, a step that is still running counts too, because the handler's next durable call
     waits for it. A call that was cancelled before it had done any work does not count.
 
-    To guard a change to the code, use `changed`.
+    For a version check after a change to the code, use `changed`.
     """
     return is_done(_current(name), name)
 

@@ -34,7 +34,7 @@ _PENDING_MAX = 8192
 _BYTES_MAX = 64 * 1024 * 1024
 """The maximum size of pending bodies per loop, so that a broker outage cannot exhaust memory."""
 _BATCH_MAX = 1024
-"""The maximum number of sends per publish, so that other users of the broker get a turn."""
+"""The maximum number of sends per publish, so that other users of the broker are not kept waiting."""
 _IDLE_S = 10.0
 """The thread exits after this long without messages."""
 _CLOSE_S = 5.0

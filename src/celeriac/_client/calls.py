@@ -2,7 +2,7 @@
 
 `celeriac.app.sending` calls `make_call` for each ``delay()`` or ``apply_async()``, and workflows call it for each task
 that they send. The function publishes nothing, so that its caller can send the message at once, add it to a batch or
-drop it. It takes these steps:
+drop it. It works in this order:
 
 1. It asks the app's router functions for a route, if there are any.
 2. `celeriac._core.rules.prepare` checks the options and builds a `Call`.
@@ -229,7 +229,7 @@ def _calling_request() -> Context | None:
 
 def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tuple[Call, Serializer]:
     """Check what a call embeds, choose its serializer, convert its models, and mask the arguments that are hidden."""
-    # Only error callbacks that are given as signatures are checked here. A bare workflow node, which has no attribute
+    # Only error callbacks that are given as signatures are checked here. A bare expression, which has no attribute
     # `node`, belongs to a workflow that its sender has already checked.
     if call.errbacks:
         check_errbacks(app, (getattr(errback, "expression", None) for errback in call.errbacks))

@@ -21,7 +21,7 @@ def make_control_channel(app: AppLike, bus: Bus) -> ControlChannel:
     return ControlChannel(bus, app.clock, str(name), accepted_content(app.conf))
 
 
-def ask_for_held_ids(app: AppLike, broker: Broker, timeout_s: float, owner: str | None = None) -> set[str]:
+def ask_for_unacked_ids(app: AppLike, broker: Broker, timeout_s: float, ancestor: str | None = None) -> set[str]:
     """Return the ids for which the workers say that they hold a message. It is empty without remote control.
 
     Not every broker shows its claims, and a task that is acknowledged before it runs has none.
@@ -30,7 +30,7 @@ def ask_for_held_ids(app: AppLike, broker: Broker, timeout_s: float, owner: str 
         app: The app.
         broker: The broker of the workers.
         timeout_s: How long to wait for a worker that does not answer.
-        owner: If given, only the messages that run in the name of this call count.
+        ancestor: If given, only the messages that run in the name of this call count.
 
     Raises:
         BrokerUnavailable: The broker cannot be reached.
@@ -39,7 +39,7 @@ def ask_for_held_ids(app: AppLike, broker: Broker, timeout_s: float, owner: str 
         return set()
 
     channel = replace(make_control_channel(app, broker.bus), list_listeners=partial(_registered_listeners, app))
-    request = Request("working_for", {"task_id": owner})
+    request = Request("working_for", {"task_id": ancestor})
     found = request_replies(channel, request, timeout_s)
     return {str(task_id) for reply in found.replies if isinstance(reply.answer, list) for task_id in reply.answer}
 

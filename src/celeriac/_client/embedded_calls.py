@@ -8,7 +8,7 @@ that does these conversions for the task.
 A call is normally dumped when it is sent. An embedded call, however, is sent later by a worker, which has received it
 as plain data and cannot know the original types. So the first sender has to dump the embedded calls too.
 
-A workflow is a tree of nodes. A `Leaf` is one task, with its callbacks in `links` and its error callbacks in
+A workflow is a tree of expressions. A `Leaf` is one task, with its callbacks in `links` and its error callbacks in
 `errlinks`. A *map* is a call of a built-in task such as ``celery.map``, which applies another task to a list of items.
 """
 
@@ -113,7 +113,7 @@ def _needs_preparing(app: AppLike, expressions: Sequence[Any]) -> bool:
     """Return whether a task in these workflows may have arguments to dump or to check."""
     names = set()
     pending = [*expressions]
-    # The list grows during the loop, which therefore also visits the parts and callbacks of each node.
+    # The list grows during the loop, which therefore also visits the parts and callbacks of each expression.
     for expression in pending:
         if isinstance(expression, Leaf):
             names.add(expression.task)
@@ -148,7 +148,7 @@ class _Embedded:
         self._carrier = carrier
 
     def dump(self, expression: Expression, *, follows: bool = True) -> Expression:
-        """Return a node with the arguments of its later tasks dumped.
+        """Return an expression with the arguments of its later tasks dumped.
 
         `follows` says whether the node itself is sent later, with a result before its arguments. If not, the arguments
         of its first tasks are left for their own sending to dump.

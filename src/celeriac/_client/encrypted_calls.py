@@ -26,7 +26,7 @@ def is_encrypted_run(run: Run | None) -> bool:
 def has_encrypted_task(app: AppLike, expressions: Iterable[Expression]) -> bool:
     """Return whether any task of these workflows is encrypted, including callbacks and the task of a map."""
     pending = list(expressions) if app.conf.derived(_may_encrypt) else []
-    # The list grows during the loop, which therefore also visits the parts of each node.
+    # The list grows during the loop, which therefore also visits the parts of each expression.
     for expression in pending:
         name = expression.options.get("serializer")
         if isinstance(expression, Leaf):
@@ -49,7 +49,7 @@ def embeds_encrypted(app: AppLike, call: Call) -> bool:
     inner = (call.kwargs["task"],) if call.task in MAP_TASKS and call.kwargs.get("task") else ()
     expressions = [*map(_as_expression, (*inner, *(call.callbacks or ()), *(call.errbacks or ())))]
     for step in call.chain or ():
-        with suppress(DecodeError):  # a malformed step is reported when its turn comes
+        with suppress(DecodeError):  # a malformed step is reported when the chain reaches it
             expressions.append(_as_expression(step))
     return has_encrypted_task(app, expressions)
 

@@ -25,7 +25,7 @@ def takes_errors(task: TaskLike, errback: Leaf) -> bool:
 
 
 def check_errbacks(app: AppLike, errbacks: Iterable[object]) -> None:
-    """Raise ValueError if one of these workflow nodes would be called in place, although its task needs a message."""
+    """Raise ValueError if one of these expressions would be called in place, although its task needs a message."""
     for errback in errbacks:
         if not isinstance(errback, Leaf) or (task := app.tasks.get(errback.task)) is None:
             continue

@@ -76,7 +76,7 @@ def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str
 
     if policy.is_durable and lane.startswith(ORDER):
         raise ValueError(
-            f"task {call.task}: order_key cannot go with durable=True, because a suspension ends its turn; "
+            f"task {call.task}: order_key cannot go with durable=True, because a suspension unlocks its lane; "
             "use fair_key, or one task for each key"
         )
     if task_lane and lane != task_lane:
@@ -95,7 +95,7 @@ def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
     - A call that was sent with `fair_key` stays in its lane.
     - Any other call gets the lane of its limits, or else stays where it was.
     """
-    # A *kept lane* is for durable tasks that already hold their places under a concurrency limit, and so must not wait
+    # A *kept lane* is for durable tasks that already hold their permits under a concurrency limit, and so must not wait
     # for it again. Only the node moves a message there. The header still has the lane that the sender chose.
     if is_kept_lane(lane):
         lane = str(call.headers.get(LANE_HEADER, ""))

@@ -45,7 +45,7 @@ def check_maps(app: AppLike, workflow: Expression) -> None:
     if app._celeriac.result_consumer.has_chord_store() or app.conf["task_always_eager"]:
         return
 
-    # The list grows during the loop, which therefore also visits the parts and callbacks of each node.
+    # The list grows during the loop, which therefore also visits the parts and callbacks of each expression.
     expressions = [workflow]
     for expression in expressions:
         if not isinstance(expression, Leaf):

@@ -71,7 +71,7 @@ def _check_kombu_producer(option: str, producer: Any, base: type) -> None:
     That is so if the producer overrides `publish` of the class `base`, or has a batch open.
     """
     classes = type(producer).__mro__
-    if any("publish" in vars(owner) for owner in (producer, *classes[: classes.index(base)])):
+    if any("publish" in vars(definer) for definer in (producer, *classes[: classes.index(base)])):
         raise TypeError(
             f"{option}: {type(producer).__name__} overrides publish(), which is not called for tasks; pass its "
             "connection as connection=, and change messages in a receiver of before_task_publish"

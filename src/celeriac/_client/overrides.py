@@ -1,6 +1,6 @@
 """The options of a call in the form that overrides of `apply_async` and `send_task` receive, which is Celery's.
 
-An override may store them, and have another process send the call. So they hold no workflow nodes, and nothing is left to
+An override may store them, and have another process send the call. So they hold no expressions, and nothing is left to
 what only this process knows: the task's declaration, or the task that is running.
 
 An override may also replace the option ``headers``, which is harmless in Celery. Celeriac has headers of its own there,
@@ -33,12 +33,12 @@ _UNSET = {
 
 
 def with_signatures(app: AppLike, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options with a signature in place of each workflow node."""
+    """Return the options with a signature in place of each expression."""
     return {name: copy_as_signatures(app, value) if name in LINK_OPTIONS else value for name, value in options.items()}
 
 
 def copy_as_signatures(app: AppLike, value: Any) -> Any:
-    """Return a node or a signature, or a list of them, as signatures that a hook may change."""
+    """Return an expression or a signature, or a list of them, as signatures that a hook may change."""
     if isinstance(value, (list, tuple)):
         return [copy_as_signatures(app, item) for item in value]
     return app._celeriac.signature_of_expression(value) if isinstance(value, EXPRESSIONS) else copy(value)

@@ -251,8 +251,8 @@ class AppInternalsLike(Protocol):
         """Whether the app's tasks are written for Celery."""
         ...
 
-    def signature_of_expression(self, node: Expression) -> Mapping[str, Any]:
-        """Return the signature of a workflow node."""
+    def signature_of_expression(self, expression: Expression) -> Mapping[str, Any]:
+        """Return the signature of an expression."""
         ...
 
     def batch(self) -> LoopAwareBatchBlock:

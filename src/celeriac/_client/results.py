@@ -1,6 +1,6 @@
 """The result consumer, which reads the states and results of tasks from the result backend, and waits for them.
 
-This is the last step in the life of a task. A worker has stored a *record*, which is the encoded state and result of
+This is the last stage in the life of a task. A worker has stored a *record*, which is the encoded state and result of
 the task, and `AsyncResult` asks the app's `ResultConsumer` for it. A record is *final* if its state is SUCCESS, FAILURE
 or REVOKED. The consumer returns records as they are stored, and its callers decode them.
 
@@ -140,7 +140,7 @@ _NEVER_STALLS = -inf
 """A time without news that never reaches `_STALL_S`, whatever is added to it."""
 _READ_S_MIN = 1.0
 """The least time that a read is given, however short the caller's timeout is."""
-_STEP_S_MIN = 0.002
+_INTERVAL_S_MIN = 0.002
 """The shortest interval between calls of `on_interval`."""
 _POLL_S_MIN = 0.05
 _POLL_S_MAX = 1.0
@@ -398,12 +398,12 @@ class ResultConsumer:
             return None
 
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
-        step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
+        each_wait_s = _WAIT_S_MAX if on_interval is None else max(_INTERVAL_S_MIN, interval_s)
         # `quiet_s` adds up the time without news. A wait with a timeout is never reported as stalled.
         quiet_s = 0.0 if timeout_s is None else _NEVER_STALLS
 
         while True:
-            left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())
+            left_s = each_wait_s if deadline is None else min(each_wait_s, deadline - self._clock.monotonic())
             final_records = waits.wait((task_id,), max(0.0, left_s), final=True)
             if final_records:
                 return final_records[0]
@@ -411,7 +411,7 @@ class ResultConsumer:
             if deadline is not None and self._clock.monotonic() >= deadline:
                 return None
 
-            quiet_s = self._count_quiet(quiet_s + step_s, (task_id,))
+            quiet_s = self._count_quiet(quiet_s + each_wait_s, (task_id,))
             if on_interval is not None:
                 on_interval()
 
@@ -425,14 +425,14 @@ class ResultConsumer:
     ) -> Generator[list[Record], None, None]:
         """Yield lists of final records as they arrive, until all have arrived or `timeout_s` seconds have passed."""
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
-        step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
+        each_wait_s = _WAIT_S_MAX if on_interval is None else max(_INTERVAL_S_MIN, interval_s)
         pending_ids = set(ids)
         quiet_s = 0.0 if timeout_s is None else _NEVER_STALLS
 
         with closing(self.watch(deadline)) as watch:
             watch.add(tuple(pending_ids))
             while pending_ids:
-                left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())
+                left_s = each_wait_s if deadline is None else min(each_wait_s, deadline - self._clock.monotonic())
                 records = watch.wait(max(0.0, left_s))
                 if on_record is not None:
                     for record in records:
@@ -451,7 +451,7 @@ class ResultConsumer:
                 if has_timed_out:
                     return
                 if not records:
-                    quiet_s = self._count_quiet(quiet_s + step_s, pending_ids)
+                    quiet_s = self._count_quiet(quiet_s + each_wait_s, pending_ids)
                     if on_interval is not None:
                         on_interval()
 

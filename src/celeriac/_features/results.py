@@ -70,7 +70,7 @@ class ResultFeatures(ResultFeaturesLike):
         from celeriac._features.durable.journals.views import describe_wait, find_journal
 
         journal = find_journal(app, continuation.id)
-        if journal is None or journal.is_owned_by(continuation) or journal.is_retried_by(continuation):
+        if journal is None or journal.was_run_by(continuation) or journal.is_retried_by(continuation):
             return None
         return describe_wait(journal)
 

@@ -265,9 +265,9 @@ class AppInternals:
         if self.periodic_tasks and not self.periodic_tasks.keys() <= self.app.conf["beat_schedule"].keys():
             self.app.conf["beat_schedule"] = {**self.periodic_tasks, **self.app.conf["beat_schedule"]}
 
-    def signature_of_expression(self, node: Expression) -> Signature[Any]:
-        """Return the signature of a workflow node, for the code that passes a call to a hook."""
-        return Signature.of(node, self.app)
+    def signature_of_expression(self, expression: Expression) -> Signature[Any]:
+        """Return the signature of an expression, for the code that passes a call to a hook."""
+        return Signature.of(expression, self.app)
 
     # Stores
 
@@ -375,12 +375,12 @@ class AppInternals:
         """
         if not any(task._celeriac.policy.is_durable for task in self.app.tasks.values()):
             return set()
-        from celeriac._features.durable.journals.index import revoke_owned_tasks, unfinished_ancestors  # rarely needed
+        from celeriac._features.durable.journals.index import revoke_descendants, unfinished_ancestors  # rarely needed
         from celeriac._features.durable.journals.store import revoke_durable_tasks, revoke_running
 
         revoke_running(self.app, running, set(revoked_ids), terminate=terminate)
         begun = revoke_durable_tasks(self.app, task_ids, terminate=terminate).begun
-        revoke_owned_tasks(self.app, revoked_ids, terminate=terminate)
+        revoke_descendants(self.app, revoked_ids, terminate=terminate)
         return begun | unfinished_ancestors(self.app, task_ids)
 
     def without_spent_timers(self, views: Sequence[PeekedMessage]) -> Sequence[PeekedMessage]:

@@ -6,7 +6,7 @@ the keys ``id``, ``task``, ``args`` and ``kwargs``, and `message` is a `QueuedMe
 
 Copying and moving both use the *scan* of `start_filter`, which claims each due message of some queues, as a worker
 would, and passes it to a filter. A message that is not acknowledged stays claimed until the scan ends, so that the scan
-does not meet it twice, and is then released to its queue.
+does not meet it twice, and is then returned to its queue.
 """
 
 from __future__ import annotations
@@ -203,17 +203,17 @@ def start_filter(
             if callback is not None:
                 callback(state, body, queued)
 
-    _count_remaining(broker, names, claims.released, state)
+    _count_remaining(broker, names, claims.requeued, state)
     return state
 
 
-def _count_remaining(broker: Broker, queues: Sequence[str], released: Counter[str], state: MigrationState) -> None:
+def _count_remaining(broker: Broker, queues: Sequence[str], requeued: Counter[str], state: MigrationState) -> None:
     """Record in `state` what the source holds after a scan. That no more messages arrive does not show that it is empty."""
     if broker.admin is None:
         return
     depths = broker.admin.depth(queues)
     remaining = Counter({depth.queue: depth.ready + depth.delayed + depth.claimed for depth in depths})
-    state.missed = remaining - released  # the released messages are back in their queues, but the scan has seen them
+    state.missed = remaining - requeued  # the requeued messages are back in their queues, but the scan has seen them
     state.delayed = sum(depth.delayed for depth in depths)
     state.shared_delayed = broker.admin.count_shared_delayed()
     state.paused_queues = [depth.queue for depth in depths if depth.paused]
@@ -227,12 +227,12 @@ class _Claims:
         self._broker = broker
         self._included_ids = frozenset(include_revoked)
         self._queues = queues
-        self._held: dict[Receipt, str] = {}
+        self._unacked: dict[Receipt, str] = {}
         """The queue of each message that is not settled yet."""
         self._renew_at = 0.0
         self.finished: list[Receipt] = []
         """The messages to acknowledge. The caller appends to it, and the next `take` or the exit acknowledges them."""
-        self.released = Counter[str]()
+        self.requeued = Counter[str]()
         """By queue, the messages that were seen and went back at the end."""
 
     def take(self, limit: int, wait_s: float) -> list[tuple[Receipt, Message]]:
@@ -245,7 +245,7 @@ class _Claims:
         while True:
             self.renew()
             deliveries = self._broker.take(self._queues, limit, max(0.0, min(_RENEW_S, deadline - time.monotonic())))
-            self._held.update({delivery.receipt: delivery.message.queue for delivery in deliveries})
+            self._unacked.update({delivery.receipt: delivery.message.queue for delivery in deliveries})
 
             # A revoked message is held but not returned, unless one of the ids that revoke it is in `include_revoked`.
             claims = [
@@ -259,7 +259,7 @@ class _Claims:
 
     def renew(self) -> None:
         """Renew the lease if that is due."""
-        if self._held and time.monotonic() >= self._renew_at:
+        if self._unacked and time.monotonic() >= self._renew_at:
             self._broker.extend((), _LEASE_S)  # renews all claims; the first argument only names claims to check
             self._renew_at = time.monotonic() + _RENEW_S
 
@@ -267,7 +267,7 @@ class _Claims:
         if receipts:
             self._broker.settle([Settlement(receipt, verdict) for receipt in receipts])
             for receipt in receipts:
-                del self._held[receipt]
+                del self._unacked[receipt]
             receipts.clear()
 
     def __enter__(self) -> _Claims:  # noqa: PYI034 - typing has Self from 3.11 only
@@ -276,8 +276,8 @@ class _Claims:
     def __exit__(self, *exc_info: object) -> None:
         self._broker.stop_consuming(self._queues)
         self._settle(self.finished, Ack())
-        self.released.update(self._held.values())
-        self._settle(list(self._held), Requeue())
+        self.requeued.update(self._unacked.values())
+        self._settle(list(self._unacked), Requeue())
 
 
 def republish(producer: Connection, message: QueuedMessage, exchange: Any = None, routing_key: Any = None) -> None:

@@ -1,4 +1,4 @@
-"""Sending one call of a task: the step that `Task.apply_async` and `Celeriac.send_task` have in common.
+"""Sending one call of a task: the part that `Task.apply_async` and `Celeriac.send_task` have in common.
 
 Both look up the task's options and then call `publish_call`. It has `celeriac._client.calls` encode the message, passes
 the message to a producer, and returns the `AsyncResult`. Most calls need nothing else. This module exists for those

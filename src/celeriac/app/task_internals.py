@@ -10,7 +10,7 @@ That object takes part in three stages of a task's life:
   task runs.
 - When a call is sent, `resolved` supplies the task's options merged with the settings (`ResolvedOptions`).
 - In a worker, `policy` supplies the options that govern a run (`TaskPolicy`), and `perform` calls the body. The
-  worker's code also reaches the app's stores through this object, and gets from it the *guards* of a delivery: the
+  worker's code also reaches the app's stores through this object, and gets from it the *interceptors* of a delivery: the
   objects with which unique, debounced, durable and atomic tasks decide whether the body runs.
 
 `resolved` and `policy` are cached. They are computed again after an option of the task has been assigned or a setting
@@ -882,10 +882,10 @@ class TaskInternals:
         return internals.task if isinstance(internals, TaskInternals) and internals.is_bound else None
 
     def run_interceptors(self, delivery: DeliveredCall, final_state: FinalState | None) -> Sequence[RunInterceptor]:
-        """Return the guards of a delivery, in the order in which they decide. Each feature loads at its first use."""
+        """Return the interceptors of a delivery, in the order in which they decide. Each feature loads at its first use."""
         policy = delivery.builder.policy
         interceptors: list[RunInterceptor] = []
-        # This guard comes first, because equal calls regard a replacement as lost if it has no record.
+        # This interceptor comes first, because equal calls regard a replacement as lost if it has no record.
         if is_watched(delivery.message) or holds_back_others(policy, delivery.builder.fields):
             from celeriac._features.equal_calls.replacement_interceptor import ReplacementInterceptor
 

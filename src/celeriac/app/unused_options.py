@@ -43,14 +43,14 @@ def warn_of_unused_backoff(task: Any) -> None:
         warnings.warn_explicit(text, NoEffectWarning, code.co_filename, code.co_firstlineno, module=task.__module__)
 
 
-def attribute_owners(task: Any) -> list[Any]:
+def attribute_definers(task: Any) -> list[Any]:
     """Return a task and those of its classes that an application has added to `Task`."""
     return [task, *(cls for cls in task.__class__.__mro__ if cls.__module__ not in _MODULES_OF_TASK)]
 
 
 def reads_attribute(task: Any, name: str) -> bool:
     """Return whether the body, a decorator or a method of a task names the attribute."""
-    members = [member for owner in attribute_owners(task) for member in vars(owner).values()]
+    members = [member for definer in attribute_definers(task) for member in vars(definer).values()]
     functions = [member.fget if type(member) is property else member for member in (task.run, *members)]
 
     def names_it(function: Any) -> bool:

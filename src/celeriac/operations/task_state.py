@@ -165,7 +165,7 @@ def begun_journals(app: AppLike, task_ids: Sequence[str], unreadable: set[str] |
         for stored in journals_of(app, task_ids, set() if unreadable is None else unreadable):
             earlier = journals.get(stored.task_id)
             is_preferred = earlier is None or stored.journal.goes_on or not earlier.goes_on
-            if stored.journal.owner is not None and is_preferred:
+            if stored.journal.current_message is not None and is_preferred:
                 journals[stored.task_id] = stored.journal
     return journals
 

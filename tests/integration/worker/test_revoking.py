@@ -185,7 +185,7 @@ def test_asking_the_workers_ends_with_the_last_answer_even_if_they_share_a_name(
     eventually(lambda: len(did(site)) == 2 and [len(record.listeners) for record in registry.read()] == [2], WAIT_S)
 
     with ThreadPoolExecutor() as pool:
-        answer = pool.submit(control.ask_for_held_ids, site.app, site.app._celeriac.producer.broker(), 2 * WAIT_S)
+        answer = pool.submit(control.ask_for_unacked_ids, site.app, site.app._celeriac.producer.broker(), 2 * WAIT_S)
         assert answer.result(WAIT_S) == ids
 
     site.release("a")

@@ -204,7 +204,7 @@ def test_tenants_take_turns(app, sandbox, is_async):
     assert sorted(order[:4]) == ["a", "a", "b", "b"]
 
 
-def test_a_retry_keeps_its_place_with_other_arguments_and_a_priority(app, sandbox):
+def test_a_retry_keeps_its_position_with_other_arguments_and_a_priority(app, sandbox):
     ran = []
 
     @app.task(bind=True, ordered_by="account")
@@ -221,7 +221,7 @@ def test_a_retry_keeps_its_place_with_other_arguments_and_a_priority(app, sandbo
     assert ran[2:] == [(9, 1), (7, 2)]
 
 
-def test_a_replacement_in_the_same_lane_keeps_the_place(app, sandbox):
+def test_a_replacement_in_the_same_lane_keeps_the_position(app, sandbox):
     post = app.task(name="post", ordered_by="account")(echo)
     app.task(name="old", bind=True, ordered_by="account")(lambda self, account: self.replace(post.s(account))).delay(7)
     last = post.delay(7)

@@ -275,9 +275,9 @@ def require_effect(worker: Any, logged: Mapping[str, Override]) -> dict[str, Ove
 
     for name, one in found.items():
         if name not in logged:
-            place = f"{one.code.co_filename}:{one.code.co_firstlineno}" if one.code else one.owner.__module__
+            location = f"{one.code.co_filename}:{one.code.co_firstlineno}" if one.code else one.owner.__module__
             level = logging.WARNING if one.is_allowed(app) else logging.ERROR
-            logger.log(level, "%s: %s", place, one, extra={"action": "override_without_effect"})
+            logger.log(level, "%s: %s", location, one, extra={"action": "override_without_effect"})
 
     refused = [name for name, one in found.items() if not one.is_allowed(app)]
     if refused:

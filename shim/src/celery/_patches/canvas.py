@@ -213,10 +213,10 @@ def _header(workflow: Any) -> Any:
     As in Celery, it is a list at first, and a group once the chord has been frozen. In a copy, it is a list again.
     """
     # Look for a frozen signature among the chord and the workflows that contain it. None means that there is none.
-    holder = workflow
-    while holder is not None and not holder._was_frozen:  # noqa: SLF001
-        holder = holder.container
-    return _header_members.__get__(workflow) if holder is None else workflow.header
+    signature = workflow
+    while signature is not None and not signature._was_frozen:  # noqa: SLF001
+        signature = signature.container
+    return _header_members.__get__(workflow) if signature is None else workflow.header
 
 
 @extends(chord)

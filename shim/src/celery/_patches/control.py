@@ -81,7 +81,7 @@ class _Control:
         signal: Any = "SIGTERM",
         **options: Any,
     ) -> Any:
-        """Revoke tasks, as Celeriac's method does. An id of None, as of a job that was never sent, is left out.
+        """Revoke tasks, as Celeriac's method does. An id of None, as of a task that was never sent, is left out.
 
         Celery only broadcasts a revocation, so a test that mocks `broadcast` needs no broker. Celeriac also stores it.
         If `broadcast` has been replaced, it is therefore called first, and all the work is left to the original.

@@ -142,7 +142,7 @@ class _Context:
         return steps
 
     def as_execution_options(self: Any) -> dict[str, Any]:
-        """Return the call options that repeat this request, with its id and its place in its workflow."""
+        """Return the call options that repeat this request, with its id and its position in its workflow."""
         options = {name: getattr(self, name) for name in _SAME_NAME}
         options["time_limit"], options["soft_time_limit"] = self.timelimit or (None, None)
         options.update(task_id=self.id, group_id=self.group, link=self.callbacks, link_error=self.errbacks)

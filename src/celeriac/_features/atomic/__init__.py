@@ -45,7 +45,7 @@ Outside this folder
 - `_client/own_message.py` has the task sent instead of called when it is part of a map or is an error callback.
 - `_core/model/runs/atomic.py` has `AtomicControl`, the protocol of `Run.atomic`, and `_core/model/calls/policy.py` has
   `is_atomic`. `_core/model/ports/transactions.py` has `TaskTransaction`, which the broker implements.
-- `app/task_internals.py` creates the guard, encloses the body in the transaction, and provides `Task.connection`.
+- `app/task_internals.py` creates the interceptor, encloses the body in the transaction, and provides `Task.connection`.
 - `_client/producer.py` collects the messages that the body sends (`AtomicBatch`), and stores them in the transaction.
 - `adapters/sql/atomic.py` has the transaction, its locks and the statements for the record. `adapters/sql/django.py`
   runs it on Django's connection, `adapters/sql/transactions.py` creates it, and `adapters/sql/schema.py` has the table.

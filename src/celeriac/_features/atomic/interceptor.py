@@ -55,7 +55,7 @@ class AtomicRun:
         self._context = run.context
         self._needs_value = needs_value
         self._sealing = sealing
-        self._place = ("completion record", self.call.task, self.call.task_id)
+        self._purpose = ("completion record", self.call.task, self.call.task_id)
         """What the seal binds the record to, so that it is refused as the record of any other call."""
 
     def encode(self, value: Any, dump: DumpResult | None) -> Record:
@@ -79,11 +79,11 @@ class AtomicRun:
             raise EncodeError(format_exception(error)) from error
 
         require_fit(len(record.payload), env.results.body_bytes_max, "the result")
-        return replace(record, payload=seal(self._sealing, self._place, record.payload))
+        return replace(record, payload=seal(self._sealing, self._purpose, record.payload))
 
     def replay(self, completion: Record) -> Any:
         """Restore what `encode` has recorded, and return the value. Raises DecodeError if the record is refused."""
-        completion = replace(completion, payload=unseal(self._sealing, self._place, completion.payload))
+        completion = replace(completion, payload=unseal(self._sealing, self._purpose, completion.payload))
         meta = decode_record(completion, self._env.accept | {self._env.serializer.content_type})
         value, links = meta.marked_result or meta.result
         self._context.update(children=list(meta.children or ()), **links)

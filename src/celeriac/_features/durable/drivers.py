@@ -24,7 +24,7 @@ T = TypeVar("T")
 END: Any = object()
 """The sentinel that `Driver.next_item` returns after the last item."""
 
-_SETTLE_TURNS = 10
+_SETTLE_ITERATIONS = 10
 """Enough event loop iterations for a task's outcome to pass through a few levels of `gather` or `wait`."""
 _SETTLE_S = 0.001
 
@@ -142,7 +142,7 @@ class _OnLoop:
         await sys.modules["asyncio"].sleep(duration_s)
 
     async def settle(self) -> None:
-        for _ in range(_SETTLE_TURNS):
+        for _ in range(_SETTLE_ITERATIONS):
             await self.sleep(0)
 
     async def wait_for(self, future: Future[None], timeout_s: float) -> bool:

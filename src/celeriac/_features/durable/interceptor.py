@@ -1,4 +1,4 @@
-"""The worker's part in a durable task: it claims the journal before the body runs.
+"""The worker's part in a durable task: it locks the journal before the body runs.
 
 A message may turn out to be a second call under the id of a task that has ended. Its sender then gets the outcome of
 the first, and neither the body nor the hooks are called.
@@ -37,7 +37,7 @@ class DurableInterceptor(RunInterceptor):
         self._task = task
 
     def admit(self, final_state: FinalState | None) -> JobResult | FinalState | None:
-        """Claim the journal, or record the final state in it. Return the job's result if the message must not run."""
+        """Lock the journal, or record the final state in it. Return the job's result if the message must not run."""
         delivery = self._delivery
         builder = delivery.builder
         fields = builder.fields

@@ -43,20 +43,20 @@ from celeriac._features.durable.step_values import codecs_of
 from celeriac.canvas.sending import check_expression_options, split_start_actions
 
 
-def members_of(node: Expression) -> tuple[Leaf, ...]:
+def members_of(expression: Expression) -> tuple[Leaf, ...]:
     """Return the tasks of a group, or any other task as the only member.
 
     Raises:
         TypeError: It has a chain or a chord. The message says what to write instead.
     """
-    return tuple(map(_as_member, flat_members(node) if isinstance(node, Group) else (node,)))
+    return tuple(map(_as_member, flat_members(expression) if isinstance(expression, Group) else (expression,)))
 
 
-def _as_member(node: Expression) -> Leaf:
-    if isinstance(node, Leaf):
-        return node
+def _as_member(expression: Expression) -> Leaf:
+    if isinstance(expression, Leaf):
+        return expression
 
-    if isinstance(node, Chord):
+    if isinstance(expression, Chord):
         advice = (
             "a chord; write `values = durable.call(name, group(header))`, then `durable.call(other, body.s(values))`"
         )
@@ -92,10 +92,10 @@ def check_options(app: AppLike, member: Leaf, *, has_timeout: bool) -> None:
         )
 
 
-def check_call(app: AppLike, node: Expression) -> None:
+def check_call(app: AppLike, expression: Expression) -> None:
     """Raise the errors of `apply_async` for a signature that cannot be sent."""
-    check_expression_options(node, app)
-    dump_workflow(app, node)
+    check_expression_options(expression, app)
+    dump_workflow(app, expression)
 
 
 def checksum_of_member(app: AppLike, member: Leaf) -> int:
@@ -117,12 +117,12 @@ def encode_member(
     Raises the errors of `apply_async`.
     """
     app = task.app
-    node = _with_notification(dump_workflow(app, with_durable_id(app, member, caller)), task, fields, caller)
-    if has_encrypted_task(app, (node,)):
-        node = as_encrypted(node)
+    expression = _with_notification(dump_workflow(app, with_durable_id(app, member, caller)), task, fields, caller)
+    if has_encrypted_task(app, (expression,)):
+        expression = as_encrypted(expression)
 
     ids = _ids_of_call(caller, f"CALL {caller.member} {caller.attempt}")
-    (send,), _ = split_start_actions(app, starts(freeze(node, ids, None, fields.reply_to)))
+    (send,), _ = split_start_actions(app, starts(freeze(expression, ids, None, fields.reply_to)))
     leaf = send.leaf
     messages = task._celeriac.follow_ups(leaf.task, leaf.args, leaf.kwargs, options_of(send, cancel_scope))
     return str(leaf.options["task_id"]), messages
@@ -157,31 +157,35 @@ def _options_like(task: TaskLike, fields: RequestFields) -> dict[str, Any]:
     }
 
 
-def _with_notification(node: Expression, task: TaskLike, fields: RequestFields, caller: Caller) -> Expression:
+def _with_notification(expression: Expression, task: TaskLike, fields: RequestFields, caller: Caller) -> Expression:
     options = _options_like(task, fields)
     options["headers"][CALLER_HEADER] = [*caller]
     options["headers"][STORE_HEADER] = store_digest(task.app)
     on_success = Leaf(NOTIFY_TASK, options=options)
     # Our workers report a failure when they skip the last task. Celery's need an error callback.
     on_failure = Leaf(NOTIFY_TASK, kwargs={"has_failed": True}, options=options)
-    return add_error_link(concatenate(node, on_success), on_failure)
+    return add_error_link(concatenate(expression, on_success), on_failure)
 
 
-def result_as_annotated(app: AppLike, node: Expression, value: Any) -> Any:
+def result_as_annotated(app: AppLike, expression: Expression, value: Any) -> Any:
     """Give the result of a call the return types of its tasks. Raises ValueError if it does not fit."""
-    return _converted(app, node, value, Codec.load)
+    return _converted(app, expression, value, Codec.load)
 
 
-def dump_result(app: AppLike, node: Expression, value: Any, transmit: Transmit) -> Any:
+def dump_result(app: AppLike, expression: Expression, value: Any, transmit: Transmit) -> Any:
     """Return the data from which `result_as_annotated` rebuilds a result. Raises EncodeError."""
-    return _converted(app, node, value, partial(Codec.dump_if_fitting, transmit=transmit))
+    return _converted(app, expression, value, partial(Codec.dump_if_fitting, transmit=transmit))
 
 
-def _converted(app: AppLike, node: Expression, value: Any, convert: Callable[[Codec, Any], Any]) -> Any:
-    if isinstance(node, Leaf):
-        task = app.tasks.get(node.task)
+def _converted(app: AppLike, expression: Expression, value: Any, convert: Callable[[Codec, Any], Any]) -> Any:
+    if isinstance(expression, Leaf):
+        task = app.tasks.get(expression.task)
         codec = None if task is None else codecs_of(getattr(task, "run", None)).value
         return value if codec is None else convert(codec, value)
-    if isinstance(node, Group) and isinstance(value, list) and len(value) == len(members := flat_members(node)):
+    if (
+        isinstance(expression, Group)
+        and isinstance(value, list)
+        and len(value) == len(members := flat_members(expression))
+    ):
         return [_converted(app, member, item, convert) for member, item in zip(members, value, strict=True)]
     return value

@@ -23,9 +23,9 @@ from celeriac._features.output.rules import Page
 _RENEWAL_S = JOURNAL_S / 4
 
 
-def is_renewal_due(started_at: float, claimed_at: float, now: float) -> bool:
+def is_renewal_due(started_at: float, locked_at: float, now: float) -> bool:
     """Return whether a durable task has entered a new period of renewal since its last run."""
-    return (now - started_at) // _RENEWAL_S > (claimed_at - started_at) // _RENEWAL_S
+    return (now - started_at) // _RENEWAL_S > (locked_at - started_at) // _RENEWAL_S
 
 
 def custom_state_of(task: TaskLike, task_id: str) -> Record | None:

@@ -33,7 +33,7 @@ _ADVICE = (
 )
 _CLEANUP_ADVICE = (
     "if it has undone earlier steps, send a task with a new id, which has new idempotency keys; if not, retry this one "
-    "--from that clean-up. If the clean-up was removed from the code, guard that with durable.changed"
+    "--from that clean-up. If the clean-up was removed from the code, add a version check with durable.changed"
 )
 
 
@@ -58,12 +58,12 @@ class Replay:
         self._last_keys: dict[CallSite, str] = {}
         """For a new call of the ``body`` and for one of a ``branch``, the key of the record to reach before it."""
         for key, step in calls.items():
-            if step.place != "overlap":
+            if step.call_site != "overlap":
                 self._last_keys["body"] = key
-            if step.place == "body":  # another branch may reach its records at any time
+            if step.call_site == "body":  # another branch may reach its records at any time
                 self._last_keys["branch"] = key
 
-        self._open_keys = [key for key, step in open_steps.items() if step.place == "body" and not _is_void(step)]
+        self._open_keys = [key for key, step in open_steps.items() if step.call_site == "body" and not _is_void(step)]
         """The calls in which the body had stopped. New work must not come before them."""
         self.last_branch_key = self._last_keys.get("body")
         """The record that branches wait for, until one of them does work."""
@@ -71,19 +71,19 @@ class Replay:
         """The threads and asyncio tasks that have begun to wait for it."""
 
         entries: dict[str, RecordedStep | OpenStep] = {**calls, **open_steps}
-        self._cleanups = {key: step for key, step in entries.items() if step.is_cleanup and step.place != "overlap"}
-        self._last_uses = {rules.name_of(key): key for key, step in calls.items() if step.place == "body"}
+        self._cleanups = {key: step for key, step in entries.items() if step.is_cleanup and step.call_site != "overlap"}
+        self._last_uses = {rules.name_of(key): key for key, step in calls.items() if step.call_site == "body"}
         """For each name, the key of the body's last recorded use of it, such as ``charge#3``."""
         self._void_steps = {key: step for key, step in open_steps.items() if _is_void(step)}
         """The steps that have failed without progress. Changed code may pass over them, and `end` then drops them."""
         self._last_version_checks = _last_version_checks(records)
         """The recorded answers of `durable.changed` after which no call has ended."""
-        self.is_concurrent = any(step.place != "body" for step in calls.values())
+        self.is_concurrent = any(step.call_site != "body" for step in calls.values())
         """Whether the earlier runs had branches, which may reach their entries later in this run."""
 
-    def key_ahead(self, place: CallSite = "body") -> str | None:
+    def key_ahead(self, call_site: CallSite = "body") -> str | None:
         """Return the key of an entry that a new call would come before, if there is one."""
-        keys = (*self._open_keys, self._last_keys.get(place))
+        keys = (*self._open_keys, self._last_keys.get(call_site))
         return next((key for key in keys if key and not self._branches.has_used(key)), None)
 
     def unreached_steps(self) -> dict[str, OpenStep]:
@@ -91,20 +91,20 @@ class Replay:
         return {
             key: step
             for key, step in self._writer.journal.open_steps.items()
-            if step.place != "body" and step.raised is None and not self._branches.has_used(key)
+            if step.call_site != "body" and step.raised is None and not self._branches.has_used(key)
         }
 
-    def skipped_cleanup(self, place: CallSite = "body") -> str | None:
+    def skipped_cleanup(self, call_site: CallSite = "body") -> str | None:
         """Describe the recorded clean-up that has not been reached, if there is any."""
         for key, step in self._cleanups.items():
-            is_in_sequence = "body" in (step.place, place)
+            is_in_sequence = "body" in (step.call_site, call_site)
             if is_in_sequence and not self._branches.has_used(key):
                 return f"the replay has passed over the recorded clean-up {key!r}; {_CLEANUP_ADVICE}"
         return None
 
-    def problem_of_work(self, place: CallSite = "body") -> str | None:
+    def problem_of_work(self, call_site: CallSite = "body") -> str | None:
         """Return why no new work may be done here, or None."""
-        problem = self.skipped_cleanup(place) or _problem_of_new_call(self.key_ahead(place))
+        problem = self.skipped_cleanup(call_site) or _problem_of_new_call(self.key_ahead(call_site))
         return problem or self._missing_use()
 
     def problem_among_branches(self) -> str | None:
@@ -158,9 +158,9 @@ class Replay:
 
         # An earlier run got an answer from `durable.changed`, but no call ended after that. This code does new work
         # without having asked, so it takes the old path, and the answer becomes False.
-        for key, guard in self._last_version_checks.items():
+        for key, check in self._last_version_checks.items():
             if not self._branches.has_used(key):
-                writer.record(key, replace(guard, payload=writer.encode(key, False)))
+                writer.record(key, replace(check, payload=writer.encode(key, False)))
 
         self._last_keys = {}
         self.last_branch_key = None
@@ -183,10 +183,10 @@ def _is_void(step: OpenStep) -> bool:
 
 def _last_version_checks(records: dict[str, RecordedStep]) -> dict[str, RecordedStep]:
     """Return the answers of `durable.changed` after which no call has ended."""
-    guards = {}
+    checks = {}
     for key, step in reversed(records.items()):
         if step.kind != "done":
             break
         if key.startswith(VERSION_CHECK_PREFIX):
-            guards[key] = step
-    return guards
+            checks[key] = step
+    return checks

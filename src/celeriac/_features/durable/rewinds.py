@@ -89,11 +89,13 @@ class ErrorTrail:
 def _reopened(step: RecordedStep) -> OpenStep:
     # The outcomes of a recorded call are gone. Its failed durable members count as pending, so it waits for their clean-up.
     sent = SentCall(new_id(), step.failed_durable_ids) if step.failed_durable_ids else None
-    return OpenStep(step.kind, step.started_at, sent=sent, is_reopened=True, place=step.place, checksum=step.checksum)
+    return OpenStep(
+        step.kind, step.started_at, sent=sent, is_reopened=True, call_site=step.call_site, checksum=step.checksum
+    )
 
 
 def apply_rewind(stored: StoredJournal) -> None:
-    """Apply the rewind of a claimed journal whose pages are read, if that is due. Raises BackendUnavailable."""
+    """Apply the rewind of a locked journal whose pages are read, if that is due. Raises BackendUnavailable."""
     rewind = stored.journal.rewind
     if rewind is None or rewind.is_applied:
         return

@@ -41,7 +41,7 @@ class _Transaction(Struct):
 
 
 class SessionCheck:
-    """The sessions and connections of one run, both called *holders*. It keeps none of them alive.
+    """The sessions and connections of one run, both called *resources*. It keeps none of them alive.
 
     Args:
         counts_earlier: Whether to check a transaction that this run has not seen begin. It is false in eager mode and
@@ -68,9 +68,9 @@ class SessionCheck:
         users: list[object] = [current_caller()]
         if is_wait:
             users += self.steps_that_raised
-        for holder, transaction in self._open_for(*users):
-            if is_in_begin_block(holder) or _has_changes(holder, transaction):
-                return _describe(holder)
+        for resource, transaction in self._open_for(*users):
+            if is_in_begin_block(resource) or _has_changes(resource, transaction):
+                return _describe(resource)
         return None
 
     def uncommitted_by(self, step: object) -> str | None:
@@ -80,21 +80,21 @@ class SessionCheck:
         checked again at the caller's next durable call.
         """
         caller = current_caller()
-        for holder, transaction in self._open_for(step, caller):
-            if _has_changes(holder, transaction):
-                return _describe(holder)
+        for resource, transaction in self._open_for(step, caller):
+            if _has_changes(resource, transaction):
+                return _describe(resource)
             transaction.users.add(caller)
         return None
 
-    def note_begin(self, holder: Any) -> None:
+    def note_begin(self, resource: Any) -> None:
         """Record that the caller has begun a transaction."""
-        self._transactions[holder] = _Transaction()
-        self.note_use(holder, is_write=False)
+        self._transactions[resource] = _Transaction()
+        self.note_use(resource, is_write=False)
 
-    def note_use(self, holder: Any, *, is_write: bool) -> None:
+    def note_use(self, resource: Any, *, is_write: bool) -> None:
         """Record that the caller has used a transaction."""
-        if self._counts_earlier or holder in self._transactions:
-            transaction = self._transactions.setdefault(holder, _Transaction())
+        if self._counts_earlier or resource in self._transactions:
+            transaction = self._transactions.setdefault(resource, _Transaction())
             transaction.users.add(running_step.get() or current_caller())
             transaction.has_written |= is_write
 
@@ -110,27 +110,27 @@ class SessionCheck:
             self.note_use(connection, is_write=is_write)
 
     def _open_for(self, *users: object) -> Iterator[tuple[Any, _Transaction]]:
-        """Yield the holders that are in a transaction which one of these steps or callers has used."""
+        """Yield the resources that are in a transaction which one of these steps or callers has used."""
         for reference in self._transactions.keyrefs():  # a copy, because other threads may add to it
-            if (holder := reference()) is not None:
-                transaction = self._transactions[holder]
-                if not transaction.users.isdisjoint(users) and holder.in_transaction():
-                    yield holder, transaction
+            if (resource := reference()) is not None:
+                transaction = self._transactions[resource]
+                if not transaction.users.isdisjoint(users) and resource.in_transaction():
+                    yield resource, transaction
 
 
-def _is_session(holder: Any) -> bool:
-    return hasattr(holder, "identity_map")
+def _is_session(resource: Any) -> bool:
+    return hasattr(resource, "identity_map")
 
 
-def _describe(holder: Any) -> str:
-    noun = "session" if _is_session(holder) else "connection"
+def _describe(resource: Any) -> str:
+    noun = "session" if _is_session(resource) else "connection"
     return f"the transaction of a SQLAlchemy {noun}"
 
 
-def _has_changes(holder: Any, transaction: _Transaction) -> bool:
+def _has_changes(resource: Any, transaction: _Transaction) -> bool:
     if transaction.has_written:
         return True
-    return _is_session(holder) and has_unflushed_changes(holder)
+    return _is_session(resource) and has_unflushed_changes(resource)
 
 
 def _current_check() -> SessionCheck | None:

@@ -1,26 +1,26 @@
 """Deciding when a durable step may start under its rate limits.
 
-A *turn* is the permission for one start under a rate limit. A cluster-wide limit is stored as a *bucket*, which has the
-time of the next turn and a queue of those that wait for one (`_core/limits/buckets.py`, imported here as `rules`).
-Nodes ask for turns on behalf of tasks, and the steps of durable tasks ask for their own. A step that is refused is
+A *token* is the permission for one start under a rate limit. A cluster-wide limit is stored as a *bucket*, which has the
+time of the next token and a queue of those that wait for one (`_core/limits/buckets.py`, imported here as `rules`).
+Nodes ask for tokens on behalf of tasks, and the steps of durable tasks ask for their own. A step that is refused is
 told when to ask again, and its task is usually suspended until then.
 
-Under a limit with a `cost`, a start is *charged* that many turns: at one turn a second, a cost of 10 puts the next turn
-10 seconds later. A running task or step can move the next turn in two ways (`_client/named_limits.py`):
+Under a limit with a `cost`, a start is *charged* that many tokens: at one token a second, a cost of 10 puts the next token
+10 seconds later. A running task or step can move the next token in two ways (`_client/named_limits.py`):
 
 - A *correction* replaces its charge with the true cost. A true cost of 4 instead of 10 is a *refund*, and brings the
-  next turn up to 6 seconds forward. A higher cost postpones the turn.
-- A *hold* allows no start for a time, for example because a provider has answered with ``Retry-After``.
+  next token up to 6 seconds forward. A higher cost postpones the token.
+- A *cooldown* allows no start for a time, for example because a provider has answered with ``Retry-After``.
 
 These rules apply:
 
-- A step is charged only when its turn is due, as a task is. A waiting step has no turn yet, so a hold or a correction
+- A step is charged only when its token is due, as a task is. A waiting step has no token yet, so a cooldown or a correction
   also affects the steps that are already waiting.
-- A step joins the same queue as the nodes. Otherwise the nodes would always take a free turn before it.
+- A step joins the same queue as the nodes. Otherwise the nodes would always take a free token before it.
 - A step does not give way to other steps that are ahead of it, because they are suspended and may come back late. Among
   steps, the queue only spreads the times at which they ask again.
-- The exception is a step whose fair lane has had the latest turn. It gives way to the steps of other lanes that are
-  ahead of it, so that one lane cannot take all turns.
+- The exception is a step whose fair lane has had the latest token. It gives way to the steps of other lanes that are
+  ahead of it, so that one lane cannot take all tokens.
 
 Steps use the same types as nodes, so two fields have another meaning for them. `node` in `Asker` and `Waiter`
 identifies the step, by a digest of its task's id. `line`, there and in `BucketRecord`, is a digest of its *fair lane*,
@@ -55,7 +55,7 @@ _RECHECK_SHARE = 1 / 3
 """A step asks again after this share of its expected wait, which a refund or a higher rate may shorten."""
 _RECHECK_MIN_S = 60.0
 _RECHECK_WITH_COST_MIN_S = 2.0
-"""The least time before a step asks again, unless its turn comes sooner. The second is for a limit with a `cost`."""
+"""The least time before a step asks again, unless its token comes sooner. The second is for a limit with a `cost`."""
 _WAIT_MAX_S = 3600.0
 """A longer wait counts as this, so that a step notices when an operator ends a mistaken hold."""
 
@@ -73,7 +73,7 @@ def decide_step(
 ) -> StepToken:
     """Grant one start from all the buckets, or queue the step up in the one that it has to wait for longest.
 
-    `records` has the stored record for each of `limits`. `waited_s` is how long the step has waited for this turn.
+    `records` has the stored record for each of `limits`. `waited_s` is how long the step has waited for this token.
     """
     # Each limit is paired with a working copy of its record.
     buckets = [
@@ -139,17 +139,17 @@ def _fair_position(waiters: Sequence[Waiter], line: str) -> int:
 
 
 def _is_due(limit: SharedLimit, record: BucketRecord, asker: Asker) -> bool:
-    """Return whether a step may start. It gives way to nodes and, if its lane had the latest turn, to other lanes."""
-    had_latest_turn = record.line == asker.line
+    """Return whether a step may start. It gives way to nodes and, if its lane had the latest token, to other lanes."""
+    had_latest_token = record.line == asker.line
     before = [
         waiter
         for waiter in rules.waiters_before(record, asker)
-        if not waiter.is_step or (had_latest_turn and waiter.line != asker.line)
+        if not waiter.is_step or (had_latest_token and waiter.line != asker.line)
     ]
-    # A turn is granted up to `ahead_s` before it is due, which leaves time for the state store's answer.
+    # A token is granted up to `ahead_s` before it is due, which leaves time for the state store's answer.
     return _wait_s(limit, record, asker, before) <= asker.ahead_s
 
 
 def _wait_s(limit: SharedLimit, record: BucketRecord, asker: Asker, before: Sequence[Waiter]) -> float:
-    """Return the time until the asker's turn, if the waiters in `before` have theirs first. It may be negative."""
+    """Return the time until the asker's token, if the waiters in `before` have theirs first. It may be negative."""
     return rules.first_token_at(limit, record, asker) + rules.cost_of(before) * limit.interval_s - asker.now

@@ -38,7 +38,7 @@ from celeriac._features.durable.options import warn_of_unused_retries
 from celeriac._features.durable.repeats import identity_of
 from celeriac._features.durable.rules import Payload, RecordedStep
 from celeriac._features.durable.run import DurableRun, StepRetry, Suspension, refuse
-from celeriac._features.durable.step_rates import leave_queues, limited_call_of, take_turn
+from celeriac._features.durable.step_rates import leave_queues, limited_call_of, take_token
 from celeriac._features.durable.step_values import codecs_of
 
 _CURSOR_EACH_S = 1.0
@@ -221,7 +221,7 @@ class _Work(DurableCall):
         await self._record("cancelled")
 
     async def _wait_for_limits(self) -> None:
-        """Take a turn of the step's limits for the next attempt, or suspend the run."""
+        """Take a token of the step's limits for the next attempt, or suspend the run."""
         run = self.run
         try:
             call = limited_call_of(run, self._options.get("limits", ()), self._function, self._args, self._kwargs)
@@ -234,7 +234,7 @@ class _Work(DurableCall):
 
         run.running_keys.add(self.key)  # another branch must not end the run between the charge and the attempt
         try:
-            retry_at = await take_turn(run, self._driver, call, self._started_at)
+            retry_at = await take_token(run, self._driver, call, self._started_at)
         finally:
             run.running_keys.discard(self.key)
 

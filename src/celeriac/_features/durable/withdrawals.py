@@ -36,10 +36,10 @@ class Withdrawals:
         if caller.attempt:
             self._withdraw(f"{caller.key}[{caller.member}]", lambda output: [output.attempt_of_member(caller)])
 
-    def leave_position(self, place: OutputPosition | None) -> None:
-        """Withdraw the values that an earlier run of the body has emitted at this place, and this run has not."""
-        if place is not None and not place.is_replayed and not place.is_abandoned:
-            key = place.key
+    def leave_position(self, point: OutputPosition | None) -> None:
+        """Withdraw the values that an earlier run of the body has emitted at this position, and this run has not."""
+        if point is not None and not point.is_replayed and not point.is_abandoned:
+            key = point.key
             self._withdraw("", lambda output: [output.rest_of_body(key)])
 
     def _withdraw(self, source: str, make_attempts: Callable[[RunOutput], list[ScopeAttempt]]) -> None:

@@ -39,13 +39,13 @@ from celeriac._features.durable.journals.store import StoredJournal, UnstoredJou
 from celeriac._features.durable.rules import Journal, OpenStep, Payload, RecordedStep, SentCall
 from celeriac.result import result_from_tuple
 
-_RELEASE_S_MIN = 1.0
+_REQUEUE_S_MIN = 1.0
 _LOOP_DELAY_S_MAX = 0.5
 """A longer wait for the event loop means that it was blocked or frozen, and not just busy."""
 
 
 class _TakenOver(Exception):
-    """Another run has claimed the journal."""
+    """Another run has locked the journal."""
 
 
 def describe(task: str, name: object, problem: object) -> str:
@@ -60,7 +60,7 @@ class JournalWriter:
     the body. The run ends with `ending` even if the body catches it.
 
     Args:
-        stored: The journal, which this run has claimed.
+        stored: The journal, which this run has locked.
         task: The task's name.
         fresh_s: How long the journal counts as current after a read or a write.
         run: The run, whose output is stored before each write.
@@ -74,7 +74,7 @@ class JournalWriter:
         self.may_write = True
         """False once the run must not change the journal any more, as after it was taken over or has ended."""
         self.requeue_after_s = 0.0
-        """The delay of the message, if `release` has returned it to its queue."""
+        """The delay of the message, if `requeue` has returned it to its queue."""
 
         self._task = task
         self._fresh_s = fresh_s
@@ -198,17 +198,17 @@ class JournalWriter:
         try:
             return retry_backend_call(call)
         except (BackendUnavailable, BrokerUnavailable) as error:
-            self.release(f"a store is unavailable: {error}")
+            self.requeue(f"a store is unavailable: {error}")
 
     def _read(self) -> None:
         self.stored.read()
         self._check_token()
 
     def _check_token(self) -> None:
-        """Raise unless this run still owns the journal. A journal without an owner has expired or was deleted."""
+        """Raise unless this run still has the journal's lock. One without a current message has expired or was deleted."""
         if self.journal.token == self._token:
             return
-        if self.journal.owner is None:
+        if self.journal.current_message is None:
             raise JournalLost(f"the journal of task {self._task}[{self.stored.task_id}] has left the state store")
         raise _TakenOver
 
@@ -220,7 +220,7 @@ class JournalWriter:
         try:
             self.use_store(call)
         except _TakenOver:
-            self.release("another run has taken the task over")
+            self.requeue("another run has taken the task over")
         except JournalLost as error:
             self.abort(error)
             raise Suspended from None
@@ -238,14 +238,14 @@ class JournalWriter:
         self.ending = ending
         self.may_write = False
 
-    def release(self, reason: str) -> NoReturn:
+    def requeue(self, reason: str) -> NoReturn:
         """End the run and return its message to the queue.
 
         The message is not acknowledged even if another run has taken over. That run may have no lease, so the task
         would be lost if it died.
         """
         # The delay keeps two copies of a message from taking the task over from each other for ever.
-        self.requeue_after_s = max(_RELEASE_S_MIN, 2 * (self.stored.app._celeriac.times.monotonic() - self._began_at))
+        self.requeue_after_s = max(_REQUEUE_S_MIN, 2 * (self.stored.app._celeriac.times.monotonic() - self._began_at))
         self.abort(Reject(reason, requeue=True))
         raise Suspended
 

@@ -11,15 +11,15 @@ In a backlog, a call also gives way to a later burst, if a run of its key has st
 Calls are *equal* if they have the same *key*. It consists of the task's name and a digest of the arguments, or of those
 that `unique_by` or `debounce_by` names.
 
-Every call is published, and a child decides before each run. The call that starts is the *owner*, and it
+Every call is published, and a child decides before each run. The call that starts is the *leader*, and it
 leaves its outcome in the state store. An equal call returns to its queue with a delay until that outcome is there. It
-then ends with the same outcome under its own id, and its callbacks and its workflow go on. An owner counts only while
+then ends with the same outcome under its own id, and its callbacks and its workflow go on. A leader counts only while
 its record exists, so if it is lost, revoked, deleted or forgotten, the next call runs.
 
 A superseded call on which no callback or workflow depends needs no outcome, so the child revokes it instead. If
 something depends on the later call, that may be cancelled with its workflow, so the child waits for the end of its run.
 
-An owner that replaces itself (`Task.replace`) ends when its replacement does. So does a periodic run with
+A leader that replaces itself (`Task.replace`) ends when its replacement does. So does a periodic run with
 ``overlap="skip"``. Such a replacement is *watched*: it has a record in the state store, by which the waiting calls
 learn of its end (`replacements.py`).
 
@@ -35,14 +35,14 @@ for `unique_for` or `debounce_max`. Workers write these keys:
 
 | Key | Value | Lifetime |
 |---|---|---|
-| ``equal:KEY`` | The `KeyHistory`, with the latest owners and bursts. | The period and a day. |
-| ``equal-run:ID`` | How far an owner has got, and finally its outcome. | After its end, the period and a day. |
+| ``equal:KEY`` | The `KeyHistory`, with the latest leaders and bursts. | The period and a day. |
+| ``equal-run:ID`` | How far a leader has got, and finally its outcome. | After its end, the period and a day. |
 | ``unique-skipped:ID`` | A mark that this call does not run, and whose run it shares. | The period and 5 minutes. |
 | ``debounce-call:ID`` | The call that has superseded this one. | The period and a day; an hour once it is revoked. |
 | ``replacement:ID`` | The queues of a watched replacement, and its end. | A week after it was last seen; then as ``equal-run:ID``. |
 | ``replacement-active:ID`` | A mark that one of its tasks runs, or that it was searched for. | 90 seconds. |
 
-While an owner runs, its record lasts for 5 minutes, or for a day if the task is durable or atomic, and a thread renews
+While a leader runs, its record lasts for 5 minutes, or for a day if the task is durable or atomic, and a thread renews
 it every 30 seconds. While it waits for a retry, the record lasts until a day after that is due. That of a waiting
 durable task lasts for 31 days.
 
@@ -50,7 +50,7 @@ The sender of a debounced call also writes ``equal:KEY`` and ``debounce-call:ID`
 
 | Key | Value | Lifetime |
 |---|---|---|
-| ``unique:TASK:DIGEST`` | ``claimed:ID`` during the publish, then ``sent:ID``. | 10 seconds, then the period. |
+| ``unique:TASK:DIGEST`` | ``locked:ID`` during the publish, then ``sent:ID``. | 10 seconds, then the period. |
 | ``unique-call:ID`` | The call's queue, and the last purge of that queue. | The period; 366 days after a move. |
 | ``unique-expiry:ID`` | The time at which the call expires, if it does. | The period. |
 | ``unique-purge:QUEUE`` | A name for the last purge, and the ids that workers held then. | 366 days. |
@@ -60,15 +60,15 @@ Messages carry three properties. The feature has no SQL table of its own.
 | Mark | Meaning |
 |---|---|
 | ``celeriac_call`` | The *stamp*, a `SendStamp`, which says when and how the call was sent. |
-| ``celeriac_waiting`` | The message will only be compared with others, so it takes no turn under the task's limits. |
+| ``celeriac_waiting`` | The message will only be compared with others, so it takes no token or permit under the task's limits. |
 | ``celeriac_watched`` | The message is part of a watched replacement, so a child records even its expiry. |
 
 Modules
 -------
 Read `rules.py` first, and then `gate.py`.
 
-- `rules.py` decides which owner can stand for a call, and when a burst is due.
-- `gate.py` applies those rules to one delivery, and keeps the history and the owner's record in the state store.
+- `rules.py` decides which leader can stand for a call, and when a burst is due.
+- `gate.py` applies those rules to one delivery, and keeps the history and the leader's record in the state store.
 - `interceptor.py` is the worker's part. It turns the decision of the gate into a run, a delay or a shared outcome.
 - `unique.py` computes the key of a call, has the shortcut for unique tasks, and frees the keys of deleted calls.
 - `stamps.py` is the sender's part in putting calls in order, whatever the clocks say, and in delaying debounced ones.
@@ -89,9 +89,9 @@ Outside this folder
   the id that they would give a call where that would prevent it.
 - `_client/own_message.py` has the task sent instead of called when it is part of a map or is an error callback, and
   `_client/retry.py` refuses to send its retry to another broker.
-- `app/task_internals.py` creates the guard, and `worker/node/permits.py` requires a state store at the start.
+- `app/task_internals.py` creates the interceptor, and `worker/node/permits.py` requires a state store at the start.
 - `_core/engine/arrivals.py` lets a message with ``celeriac_waiting`` pass the limits. With `_core/engine/settle.py`, it
-  leaves the final state of a unique call to a child, which has to update the owner's record.
+  leaves the final state of a unique call to a child, which has to update the leader's record.
 - `_core/engine/running.py` gives such a message its turn under the limits once a child has found that it is to run. If
   it has to wait in a lane for a rate limit, `_core/engine/admission.py` leaves the property on it, so that it is compared
   again.
@@ -103,7 +103,7 @@ Outside this folder
 - `operations/waiting/ending.py` and `operations/tasks/details.py` free the keys of deleted and revoked calls. `operations/waiting/queues.py`
   records a purge, and `operations/waiting/actions.py` a move to another queue.
 - `operations/failed/actions.py` does not retry a failed call that was superseded. `operations/deployment/hand_back.py` drops such
-  calls, and recognizes the calls that wait for an owner, which Celery would run.
+  calls, and recognizes the calls that wait for a leader, which Celery would run.
 - `worker/observers/base.py` reports a call that a child has found superseded as revoked.
 - `testing/sandbox.py` does not count the copies of a delayed call as further calls.
 - `cli/hand_back.py` and `console/static/pages/task.js` have the texts that operators see for these cases.

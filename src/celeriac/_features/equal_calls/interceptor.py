@@ -1,8 +1,8 @@
 """The worker's part in equal calls: it asks the gate whether a call runs, and shares the outcome of one that did.
 
 Calls of a unique or debounced task are *equal* if they have the same arguments, and only one of them runs. The *gate*
-(`gate.py`) decides which, and keeps the progress of that call, the *owner*, in the state store. A call that does not
-run takes the outcome of the owner. Its workflow goes on with that outcome, but neither its body nor its hooks are
+(`gate.py`) decides which, and keeps the progress of that call, the *leader*, in the state store. A call that does not
+run takes the outcome of the leader. Its workflow goes on with that outcome, but neither its body nor its hooks are
 called. A debounced call whose outcome nothing needs is instead *superseded*, that is, revoked in favor of a later one.
 
 A call that has to wait for the decision returns to its queue with a delay. It may then get `WAITING_PROPERTY`, with
@@ -47,7 +47,7 @@ class EqualCallInterceptor(RunInterceptor):
         self._gate = CallGate(task, delivery.builder.fields, delivery.builder.run)
 
     def admit(self, final_state: FinalState | None) -> JobResult | FinalState | None:
-        """Let the call run, delay it, revoke it in favor of a later one, or end it with the outcome of its owner."""
+        """Let the call run, delay it, revoke it in favor of a later one, or end it with the outcome of its leader."""
         if final_state is not None:
             return final_state
 
@@ -57,12 +57,14 @@ class EqualCallInterceptor(RunInterceptor):
         if caller_in(builder.fields.chain) is not None:  # its caller does not define the task, or would have refused it
             return FinalState(states.FAILURE, "ImproperlyConfigured", (describe_shared_member(message.task),))
         if builder.policy.is_durable and (delivery.slot.is_cancelled or _has_expired(message, builder)):
-            return None  # the guard of durable tasks ends it, and lets it clean up first if it has begun
+            return None  # the interceptor of durable tasks ends it, and lets it clean up first if it has begun
 
         try:
             decision = self._gate.decide(is_redelivered=delivery.history > 0)
             if isinstance(decision, SharedOutcome) and builder.policy.is_durable and self._has_own_run(decision):
-                return None  # the guard of durable tasks answers a second send, without sending its callbacks again
+                return (
+                    None  # the interceptor of durable tasks answers a second send, without sending its callbacks again
+                )
             if isinstance(decision, SharedOutcome):
                 return _answer_equal_call(delivery, decision)
         except BackendUnavailable as error:
@@ -77,8 +79,8 @@ class EqualCallInterceptor(RunInterceptor):
             skips_limits = builder.policy.limits is not None and not message.ordered
             return _requeue(message, builder, decision, is_waiting=skips_limits or builder.policy.debounce is not None)
         if WAITING_PROPERTY in builder.fields.properties:
-            # The call is to run, but its message has skipped the task's limits. A copy without the property gets its
-            # turn under them. The node publishes that copy only if it cannot keep the message.
+            # The call is to run, but its message has skipped the task's limits. A copy without the property is
+            # subject to them. The node publishes that copy only if it cannot keep the message.
             return _requeue(message, builder, Postponed(0.0), is_waiting=False)
         return None
 
@@ -89,7 +91,7 @@ class EqualCallInterceptor(RunInterceptor):
             return True
 
         journals = (stored.journal for stored in journals_of(self._app, [message.id], unreadable=set()))
-        return any(journal.owner is not None and journal.task == message.task for journal in journals)
+        return any(journal.current_message is not None and journal.task == message.task for journal in journals)
 
     def start(self) -> None:
         """Show equal calls that this one is running."""
@@ -140,7 +142,7 @@ def _has_expired(message: Message, builder: OutcomeBuilder) -> bool:
 def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *, is_waiting: bool) -> JobResult:
     """Return a message to its queue with a delay, and with `WAITING_PROPERTY` if `is_waiting`.
 
-    The message itself is released if possible. A copy is published in its place if it needs other properties, or if
+    The message itself is requeued if possible. A copy is published in its place if it needs other properties, or if
     the task is at-most-once, so that the message is already acknowledged.
     """
     properties = dict(builder.fields.properties)
@@ -161,7 +163,7 @@ def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *,
 
 
 def _answer_equal_call(delivery: DeliveredCall, shared: SharedOutcome) -> JobResult:
-    """End a call with the outcome of its owner, and let its workflow go on. Raises BackendUnavailable."""
+    """End a call with the outcome of its leader, and let its workflow go on. Raises BackendUnavailable."""
     builder = delivery.builder
     log_tasks.run_shared(builder.fields, shared.leader_id)
     text = f"shares the run of {shared.leader_id}"
@@ -179,14 +181,14 @@ def _answer_equal_call(delivery: DeliveredCall, shared: SharedOutcome) -> JobRes
     finally:
         leave_run(token)
 
-    # Monitors need the state to see that the call has ended. A failure is expected, because the owner has reported it.
+    # Monitors need the state to see that the call has ended. A failure is expected, because the leader has reported it.
     return delivery.result_without_body(
         outcome.state, OutcomeSummary(text, is_expected=True, discard_reason="duplicate")
     )
 
 
 def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
-    """Encode the owner's outcome for the equal calls. Return None if its value cannot be encoded or is too large."""
+    """Encode the leader's outcome for the equal calls. Return None if its value cannot be encoded or is too large."""
     env = builder.env
     results = env.results
     head = RecordHead(

@@ -60,7 +60,7 @@ class ReplacementInterceptor(RunInterceptor):
         return self._app._celeriac.state_store.open("the replacement of a unique, debounced or periodic task")
 
     def admit(self, final_state: FinalState | None) -> FinalState | None:
-        """Leave the decision to the other guards."""
+        """Leave the decision to the other interceptors."""
         return final_state
 
     def start(self) -> None:

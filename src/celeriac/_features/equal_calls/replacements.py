@@ -56,7 +56,7 @@ ACTIVE_S = 90.0
 """The lifetime of `ACTIVE_KEY`. It is also the least time between two searches for one replacement."""
 _UNFINISHED_S = 7 * 86400.0
 """For how long after `Replacement.seen_at` the record of an unfinished replacement is kept."""
-_SEEN_STEP_S = 30.0
+_SEEN_INTERVAL_S = 30.0
 """`Replacement.seen_at` advances by at least this much, so that most tasks need not write the record."""
 _TRIES_MAX = 100
 """A try fails only because another process has succeeded."""
@@ -131,7 +131,7 @@ class WatchedReplacement:
 
     def _with_messages(self, record: Replacement, messages: Sequence[Message]) -> Replacement:
         seen_at = max([self._now, *(message.eta_at or 0.0 for message in messages)])
-        if seen_at >= record.seen_at + _SEEN_STEP_S:
+        if seen_at >= record.seen_at + _SEEN_INTERVAL_S:
             record = replace(record, seen_at=seen_at)
 
         queues = {message.queue for message in messages}
@@ -176,7 +176,7 @@ class WatchedReplacement:
             end = End(ended, "succeeded" if result.state == SUCCESS else "failed", has_result=True)
             return self.record_end(record.sent_at, end)
 
-        if active == ACTIVE and self._now >= record.seen_at + _SEEN_STEP_S:
+        if active == ACTIVE and self._now >= record.seen_at + _SEEN_INTERVAL_S:
             self.record_sent(record.sent_at, ())
         has_stopped = record.is_revoked and self._has_stopped()
         if has_stopped or (active is None and self._is_lost(record)):

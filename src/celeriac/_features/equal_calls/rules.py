@@ -4,8 +4,8 @@ Calls are *equal* if they have the same *key*, which consists of the task's name
 Debounced calls that follow each other closely form a *burst*, whose last call runs and *supersedes* the others. If
 bursts come faster than their runs can start, a call also gives way to a later burst (`later_burst`).
 
-The `KeyHistory` of a key remembers the latest calls that have started, the *owners*, and the latest bursts of debounced
-calls. The functions here add a call to that history, and find the owners whose run can stand for it. For a unique task,
+The `KeyHistory` of a key remembers the latest calls that have started, the *leaders*, and the latest bursts of debounced
+calls. The functions here add a call to that history, and find the leaders whose run can stand for it. For a unique task,
 those were sent within `unique_for` of the call. For a debounced task, they were sent later than the call, and have
 started late enough to see what its sender had written. Times are POSIX seconds.
 
@@ -39,7 +39,7 @@ BACKLOG_S = 86400.0
 _SKEW_MAX_S = 86400.0
 """The greatest difference between clocks that logical times make up for."""
 _REMEMBERED_MAX = 16
-"""The number of owners, and of bursts, that a key keeps. A call that belongs to an older one may run."""
+"""The number of leaders, and of bursts, that a key keeps. A call that belongs to an older one may run."""
 _FALLBACKS_MAX = 3
 _GATHER_S = 1.0
 """How long an overdue debounced call waits after its arrival, so that later calls in the same backlog are seen."""
@@ -59,7 +59,7 @@ class ComparedCall(Struct, frozen=True, omit_defaults=True):
     nesting: int = 0
     """The number of replacements (`Task.replace`) that have led to it."""
     started_at: float = 0.0
-    """Set for an owner."""
+    """Set for a leader."""
     runs_for: tuple[str, ...] = ()
     """If it is part of a replacement, the ids of the calls that it works for, such as the replaced one.
 
@@ -72,7 +72,7 @@ class ComparedCall(Struct, frozen=True, omit_defaults=True):
     revoked in its favor until its run has ended.
     """
     ended: Moment | None = None
-    """With `unique_until`, when an owner has finished. The next owner notes it, so that later calls need not look."""
+    """With `unique_until`, when a leader has finished. The next leader notes it, so that later calls need not look."""
     queue: str = ""
     """A call gives way to a later burst only in its own queue, because another may not be served for hours."""
 
@@ -122,7 +122,7 @@ class KeyHistory(Struct, frozen=True, omit_defaults=True):
     bursts: tuple[Burst, ...] = ()
 
     def has_started(self, call: ComparedCall) -> bool:
-        """Return whether the call is one of the owners."""
+        """Return whether the call is one of the leaders."""
         return any(leader.stamp.token == call.stamp.token for leader in self.leaders)
 
 
@@ -159,13 +159,13 @@ def _can_follow(stamp: SendStamp, event: Moment) -> bool:
 
 
 def with_end(history: KeyHistory, finished: ComparedCall) -> KeyHistory:
-    """Record when an owner has finished."""
+    """Record when a leader has finished."""
     leaders = (finished if leader.stamp.token == finished.stamp.token else leader for leader in history.leaders)
     return replace(history, leaders=tuple(leaders))
 
 
 def is_after_end(call: ComparedCall, leader: ComparedCall, parent_id: str | None) -> bool:
-    """Return whether a call was made after an owner had finished. Its next steps and the calls of its hooks were."""
+    """Return whether a call was made after a leader had finished. Its next steps and the calls of its hooks were."""
     if call.stamp.finished_run_id == leader.id:
         return True
     is_next_step = call.stamp.is_step and parent_id == leader.id
@@ -173,7 +173,7 @@ def is_after_end(call: ComparedCall, leader: ComparedCall, parent_id: str | None
 
 
 def with_leader(history: KeyHistory, call: ComparedCall, lost: Collection[ComparedCall], now: float) -> KeyHistory:
-    """Record that a call starts, in place of the owners that are `lost`."""
+    """Record that a call starts, in place of the leaders that are `lost`."""
     others = [leader for leader in history.leaders if leader not in lost and leader.stamp.token != call.stamp.token]
     leaders = (*others, replace(call, started_at=now, runs_for=()))
     return replace(history, leaders=leaders[-_REMEMBERED_MAX:])
@@ -207,7 +207,7 @@ def later_burst(history: KeyHistory, call: ComparedCall) -> Burst | None:
 
     A call gives way to the later ones that are waiting if a run of its key has started since it was sent. Without that
     condition an endless stream would never run in a backlog, where every call has a later one behind it. With it, the
-    first burst after the start of a run keeps its place in the queue.
+    first burst after the start of a run keeps its position in the queue.
 
     The result is a burst of the last calls of the waiting bursts, so that the next newest runs if the newest does not.
     """
@@ -230,7 +230,7 @@ def _will_run_for(history: KeyHistory, last: ComparedCall, call: ComparedCall) -
 
 
 def displaced_call(before: KeyHistory, burst: Burst) -> ComparedCall | None:
-    """Return the call that was waiting as the last of a burst, if another has just taken that place."""
+    """Return the call that was waiting as the last of a burst, if another has just displaced it."""
     waiting = [earlier.last for earlier in before.bursts if not before.has_started(earlier.last)]
     return next((call for call in burst.fallbacks[:1] if call in waiting), None)
 
@@ -271,17 +271,17 @@ def _later_leaders(history: KeyHistory, call: ComparedCall) -> list[ComparedCall
 def _has_started_after(leader: ComparedCall, stamp: SendStamp) -> bool:
     """Return whether the run of a later call sees what the sender of an earlier one had done."""
     if stamp.logical_at is not None and _can_follow(stamp, leader.order):
-        # The sender has put its call after all that had started by then. The owner comes later in that order, so it
+        # The sender has put its call after all that had started by then. The leader comes later in that order, so it
         # has started after the call was made, whatever the clocks say.
         return True
     return leader.started_at >= _committed_by(stamp)
 
 
 def _is_duplicate(call: ComparedCall, leader: ComparedCall, rule: Uniqueness) -> bool:
-    """Return whether a unique call shares the run of an owner, because they were sent within the period of each other.
+    """Return whether a unique call shares the run of a leader, because they were sent within the period of each other.
 
     There are two exceptions. Each due time of a schedule runs, unless the task has `unique_until`. And a task that
-    replaces the owner has to run, because the owner ends only with its replacement.
+    replaces the leader has to run, because the leader ends only with its replacement.
     """
     is_other_tick = bool(call.periodic_entry) and call.periodic_entry == leader.periodic_entry
     if rule.until_finished:  # only a fixed period would swallow the later runs of a schedule

@@ -12,7 +12,7 @@ from celeriac._core.model.ports.backlog import Backlog
 
 SEARCHED_MAX = 10_000
 """The number of messages after which a search gives up. A sender or a scheduler may be waiting for it."""
-_STEP_SIZE = 500
+_PAGE_SIZE = 500
 _PASSES = 2
 """One pass can miss a message that a worker returns to its queue meanwhile."""
 
@@ -52,11 +52,11 @@ def _pages(admin: BrokerAdmin, backlog: Backlog, likely_queues: Container[str]) 
     """Yield the messages of all queues, since an operator may have moved some."""
     depths = admin.depth_up_to((), CountLimits.each(1))
     for depth in sorted(depths, key=lambda depth: depth.queue not in likely_queues):
-        step = backlog.scan(depth.queue, None, None, _STEP_SIZE)
-        yield step.messages
-        while step.cursor is not None:
-            step = backlog.scan(depth.queue, None, step.cursor, _STEP_SIZE)
-            yield step.messages
+        page = backlog.scan(depth.queue, None, None, _PAGE_SIZE)
+        yield page.messages
+        while page.cursor is not None:
+            page = backlog.scan(depth.queue, None, page.cursor, _PAGE_SIZE)
+            yield page.messages
 
         yield admin.peek(depth.queue, SEARCHED_MAX, "claimed")
 

@@ -93,7 +93,7 @@ def new_stamp(app: AppLike, options: Mapping[str, Any]) -> SendStamp:
 
 
 class CallOrder:
-    """The place of one new call among the equal ones. If the state store fails, the call goes by the clock.
+    """The position of one new call among the equal ones. If the state store fails, the call goes by the clock.
 
     The sender calls `look_up` first. If it is to delay a debounced call itself, it then calls `delay_until_due`. If
     that has set `stamp.is_delayed_by_sender`, it calls `record_published` after it has published the message.

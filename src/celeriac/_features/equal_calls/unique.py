@@ -6,8 +6,8 @@ that is published at once, has no given id, callback or workflow, and is no retr
 (`celeriac._features.equal_calls.gate`).
 
 Several senders may make the same call at once, and none of them may be given the id of a message that was never
-published. The first sender therefore claims the call's key in the state store, publishes, and only then marks the key
-as sent. The others wait for that mark. If the first sender dies, its claim expires and another one takes over.
+published. The first sender therefore locks the call's key in the state store, publishes, and only then marks the key
+as sent. The others wait for that mark. If the first sender dies, its lock expires and another one takes over.
 
 The first call may turn out never to run, and an equal call must then be sent again. A sender checks four more keys:
 
@@ -19,7 +19,7 @@ The first call may turn out never to run, and an equal call must then be sent ag
   worker may write it before the sender has written the others.
 - ``unique-expiry:ID`` has the time at which the call expires. In a backlog, that is long before a worker sees the call.
 
-With ``unique_until="finished"``, the name of the claimed key also has the moment at which the last run has finished. Each
+With ``unique_until="finished"``, the name of the locked key also has the moment at which the last run has finished. Each
 end of a run thus gives the senders a new key, and no worker has to delete one that a sender may be about to write.
 """
 
@@ -60,12 +60,12 @@ from celeriac._core.wire.headers import aware
 
 log = logging.getLogger("celeriac.client")
 
-_CLAIM_S = 10.0
-"""The lifetime of a claim, which exceeds the time that a publish takes with the default retries."""
-_WAIT_MAX_S = 3 * _CLAIM_S
+_LOCK_S = 10.0
+"""The lifetime of a lock, which exceeds the time that a publish takes with the default retries."""
+_WAIT_MAX_S = 3 * _LOCK_S
 _POLL_FIRST_S = 0.002
 _POLL_MAX_S = 0.1
-_CLAIMED = b"claimed:"
+_LOCKED = b"locked:"
 _SENT = b"sent:"
 CALL_KEY = "unique-call:"
 _EXPIRY_KEY = "unique-expiry:"
@@ -153,28 +153,28 @@ def send_once(
     if last_end is not None:  # each end begins a new key, such as ``unique:shop.pay:DIGEST@1767225600.25/ID``
         key = f"{key}@{last_end[0]!r}/{last_end[1]}"
 
-    claim = _CLAIMED + message.id.encode()
+    lock = _LOCKED + message.id.encode()
     backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)
     deadline = time.monotonic() + _WAIT_MAX_S
     while time.monotonic() < deadline:
-        # If the sender is a task, its time limit must not interrupt the store's connection, or leave the claim behind.
+        # If the sender is a task, its time limit must not interrupt the store's connection, or leave the lock behind.
         shields.mine.enter()
         try:
             store = app._celeriac.state_store.open(
                 # The text is for error messages. The task's name lies between the first and the last colon of the key.
                 f"option unique_for of task {key.partition(':')[2].rpartition(':')[0]}"
             )
-            if store.add_if_absent(key, claim, _CLAIM_S):
-                _publish_claimed(store, key, rule.for_s, encoded, publish)
+            if store.add_if_absent(key, lock, _LOCK_S):
+                _publish_locked(store, key, rule.for_s, encoded, publish)
                 return message.id
 
-            # Another sender has the key. Its call is the answer once it is sent; while it is only claimed, this one
+            # Another sender has the key. Its call is the answer once it is sent; while it is only locked, this one
             # waits.
             (value,) = store.get_many([key])
             if value is not None and value.startswith(_SENT):
                 if _still_counts(app, store, rule, first_id := value[len(_SENT) :].decode()):
                     return first_id
-                # That call no longer counts. Its key is deleted, so that the next turn can claim it.
+                # That call no longer counts. Its key is deleted, so that the next iteration can lock it.
                 store.compare_and_set(key, value, None, None)
         finally:
             shields.mine.leave()
@@ -183,20 +183,20 @@ def send_once(
     raise BackendUnavailable(f"other senders of the same call ({key}) have not finished in {_WAIT_MAX_S:.0f} s")
 
 
-def _publish_claimed(
+def _publish_locked(
     store: AtomicKvStore, key: str, for_s: float, encoded: EncodedCall, publish: Callable[[], object]
 ) -> None:
-    """Publish a call whose key this sender has claimed, and mark the key as sent. If publishing fails, free the key."""
+    """Publish a call whose key this sender has locked, and mark the key as sent. If publishing fails, free the key."""
     message = encoded.message
     task_id = message.id
 
-    # If the store fails from here on, the claim expires, and an equal call is sent once more.
+    # If the store fails from here on, the lock expires, and an equal call is sent once more.
     try:
         purge = last_purge(store, message.queue)
         publish()
     except BaseException:
         with suppress(BackendError), best_effort_writes():
-            store.compare_and_set(key, _CLAIMED + task_id.encode(), None, None)
+            store.compare_and_set(key, _LOCKED + task_id.encode(), None, None)
         raise
 
     with suppress(BackendError), best_effort_writes():
@@ -272,7 +272,7 @@ def record_purge(app: AppLike, broker: BrokerAdmin, queue: str) -> None:
     """Let the calls be sent again that equal those of a queue which has just been emptied."""
 
     def record(store: AtomicKvStore) -> None:
-        survivors = [claim.message.id for claim in broker.peek(queue, _SURVIVORS_MAX, "claimed")]
+        survivors = [view.message.id for view in broker.peek(queue, _SURVIVORS_MAX, "claimed")]
         store.set(_PURGE_KEY + queue, json.dumps([random_id(), *survivors]).encode(), _PURGE_KEEP_S)
 
     update_state(app, record)

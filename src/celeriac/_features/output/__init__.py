@@ -52,7 +52,7 @@ Outside this folder
 -------------------
 - `_core/model/runs/streams.py` has the public `StreamEvent`, and `OutputControl`, the protocol of `Run.output`.
 - `_settings/defaults.py` declares `result_stream_bytes_max`.
-- `app/task.py` has `update_state`. `app/task_internals.py` creates the guard.
+- `app/task.py` has `update_state`. `app/task_internals.py` creates the interceptor.
 - `_core/rules/options.py` keeps later messages from inheriting the mark of a retry.
 - `operations/failed/resume.py` withdraws the values of a failed task that an operator retries.
 - `_core/execution/body.py` finishes the output when the body has ended. `result/backend.py` does so before a task

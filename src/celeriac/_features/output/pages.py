@@ -71,15 +71,15 @@ class Pages:
         # The page that exceeds `bytes_max` is still stored, but with the gap "limit", after which no page is added.
         while self._last is None or self._last.gap != "limit":
             stream_bytes = page_bytes + (0 if self._last is None else self._last.stream_bytes)
-            placed_page = replace(
+            counted_page = replace(
                 page, stream_bytes=stream_bytes, gap="limit" if stream_bytes > bytes_max else page.gap
             )
-            data = msgspec.msgpack.encode(placed_page)
+            data = msgspec.msgpack.encode(counted_page)
 
             # A page that is already there with the same content is this one, from a write whose reply was lost.
             if self._add(data, ttl_s, is_encrypted=page.is_encrypted) or self._get([self._count])[0] == data:
                 self._count += 1
-                self._last = placed_page
+                self._last = counted_page
                 return
             self._seek_end()
 
@@ -180,9 +180,9 @@ class StoredPages(Pages):
         while self._read_name() is None:
             self._store.add_if_absent(self._key, os.urandom(_NAME_BYTES), ttl_s)
         sealing = sealing_of(self._app.conf, is_encrypted)
-        place = self._purpose(self._count)
-        require_key(sealing, place, self._last_read)
-        return self._store.add_if_absent(self._page_key(self._count), seal(sealing, place, data), ttl_s)
+        purpose = self._purpose(self._count)
+        require_key(sealing, purpose, self._last_read)
+        return self._store.add_if_absent(self._page_key(self._count), seal(sealing, purpose, data), ttl_s)
 
     def _read_name(self) -> bytes | None:
         if self._name is None:

@@ -126,9 +126,9 @@ class RunOutput:
         return StreamWriter(self._run, task_id, self._pages(task_id), self._serializer.content_type)
 
     def _pages(self, task_id: str) -> Pages:
-        owner = run_with_id(self._run, task_id)
-        if owner is not None and owner.eager_pages is not None:
-            return Pages(owner.eager_pages)
+        target = run_with_id(self._run, task_id)
+        if target is not None and target.eager_pages is not None:
+            return Pages(target.eager_pages)
         self._app._celeriac.state_store.require(NEEDED_BY)
         is_encrypted = hides_all(self._run.context) or is_encrypted_run(self._run)
         return StoredPages(self._app, task_id, is_encrypted=is_encrypted)
@@ -174,24 +174,24 @@ class RunOutput:
         if run.durable is None:
             return ValueOrigin(label, self._plain_attempts)
 
-        place = run.durable.output_position()
+        point = run.durable.output_position()
         # Outside the body of a durable task, as in a hook, a value has no scope, so it is never discarded.
-        if place is None:
+        if point is None:
             return ValueOrigin(label, ())
 
         # In a step, each attempt has a token of its own, and a loop keeps the values of its finished items.
-        if place.attempt:
-            token = digest(self._token, place.attempt)
-            attempt = ScopeAttempt(self._scope("step", place.key), token, position=place.item)
-            return ValueOrigin(self._source(task_id, place.key), (attempt,))
+        if point.attempt:
+            token = digest(self._token, point.attempt)
+            attempt = ScopeAttempt(self._scope("step", point.key), token, position=point.item)
+            return ValueOrigin(self._source(task_id, point.key), (attempt,))
 
         # In the body, a value is known by the last call before it and by its position after that call. It is left out
         # if an earlier run has stored it, or if it is emitted only because a suspension or a retry unwinds the body.
-        position = self._next_position(place.key)
-        is_unwinding = place.is_abandoned and sys.exc_info()[1] is not None  # ``finally`` runs at each suspension
-        if place.is_stored or is_unwinding:
+        position = self._next_position(point.key)
+        is_unwinding = point.is_abandoned and sys.exc_info()[1] is not None  # ``finally`` runs at each suspension
+        if point.is_stored or is_unwinding:
             return None
-        return ValueOrigin(label, (ScopeAttempt(self._scope("after", place.key), _NO_TOKEN, position=position),))
+        return ValueOrigin(label, (ScopeAttempt(self._scope("after", point.key), _NO_TOKEN, position=position),))
 
     def _source(self, task_id: str, key: str = "") -> str:
         """Return `StreamEvent.source` for the stream of a task. `key` names a step, and is empty for the body.
@@ -273,7 +273,7 @@ class RunOutput:
         """Tell the retries of a task that is not durable from which streams they have to withdraw this attempt."""
         run = self._run
         task_ids = [*self._streams][:STREAMS_MAX]
-        if run.context.is_eager:  # its retry follows at once, and has no guard
+        if run.context.is_eager:  # its retry follows at once, and has no interceptor
             self._write_attempt(task_ids, os.urandom(TOKEN_BYTES))
             return
         for index, call in enumerate(run.retry_calls):

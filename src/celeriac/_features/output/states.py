@@ -102,13 +102,13 @@ def _write_in_run(task: TaskLike, run: Run, state: CustomState, own_request: Con
         record = encode_custom_state(app, state.task_id, state.name, state.meta, own_request, state.traceback)
         write = partial(_write_progress, app, run, record)
 
-    place = None if run.durable is None else run.durable.output_position()
+    point = None if run.durable is None else run.durable.output_position()
     # `is_abandoned` means that a retry or a suspension is decided. The task goes on, so a final state would be wrong.
-    if place is not None and place.is_abandoned and state.name in READY_STATES:
+    if point is not None and point.is_abandoned and state.name in READY_STATES:
         return
     # A replay does not report a state again. If the start of this run has overwritten the custom state, the last
     # skipped write is kept, so that `restore_states` can make up for it.
-    is_replayed = place is not None and place.is_replayed
+    is_replayed = point is not None and point.is_replayed
     if is_own and run.durable is not None and run.durable.has_lost_state:
         output.skipped_state = write if is_replayed else None
     if is_replayed:
@@ -128,21 +128,21 @@ def _write_in_run(task: TaskLike, run: Run, state: CustomState, own_request: Con
 
 
 def _write_progress(app: AppLike, run: Run, record: Record) -> None:
-    """Store a state that is not final. `owner` is the run in this process that the state is for, if there is one."""
-    owner = run_with_id(run, record.id)
-    if _is_durable(run, owner, record.id):
+    """Store a state that is not final. `target` is the run in this process that the state is for, if there is one."""
+    target = run_with_id(run, record.id)
+    if _is_durable(run, target, record.id):
         record = replace(record, expires_s=open_lifetime_s(app, is_durable=True))
-    if owner is None:
+    if target is None:
         app._celeriac.result_consumer.backend().write_unless_ready(record)
     else:
         # The task is still running, so a final state under its id is that of an earlier call, and may be overwritten.
-        write_record(app, record, owner)
+        write_record(app, record, target)
 
 
-def _is_durable(run: Run, owner: Run | None, task_id: str) -> bool:
+def _is_durable(run: Run, target: Run | None, task_id: str) -> bool:
     """Return whether a task may wait for longer than a result is kept."""
-    if owner is not None:
-        return owner.durable is not None and not owner.context.is_eager
+    if target is not None:
+        return target.durable is not None and not target.context.is_eager
     targets = output_of(run).durable_targets
     if task_id not in targets:
         with suppress(BackendUnavailable):  # the state store may be down on its own

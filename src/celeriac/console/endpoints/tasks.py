@@ -121,7 +121,7 @@ def _durable_to_dict(task: TaskDetails) -> dict[str, Any] | None:
     return {
         "step_count": len(journal.steps),
         "awaited_events": () if journal.wait is None else journal.wait.events,
-        "has_begun": journal.owner is not None,  # `owner` names the message that has run the task last
+        "has_begun": journal.current_message is not None,  # set by the first run
         "end": journal.end,
         "is_in_workflow": journal.has_later_steps or is_in_group or task.parent_id is not None,
     }

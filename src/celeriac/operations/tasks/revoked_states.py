@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
-from celeriac._client.control import ask_for_held_ids
+from celeriac._client.control import ask_for_unacked_ids
 from celeriac._client.protocols import AppLike
 from celeriac._client.results import ResultConsumer
 from celeriac._core.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
@@ -83,7 +83,7 @@ def _busy_ids(app: AppLike, broker: Broker, ids: Sequence[str]) -> set[str]:
 
     # A program that is written for Celery expects REVOKED at once, even for a running task.
     if not follows_celery() and acknowledges_early(app):
-        busy_ids |= ask_for_held_ids(app, broker, _REPLY_WAIT_S)
+        busy_ids |= ask_for_unacked_ids(app, broker, _REPLY_WAIT_S)
     return busy_ids
 
 

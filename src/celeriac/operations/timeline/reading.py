@@ -105,7 +105,7 @@ class TimelineOperations:
             calls = self._members_of(task, journal, own_rows, members_max)
             hidden_names = {step.name for step in journal.calls if step.is_hidden}
             own_rows = [self._with_details(row, task, calls, hidden_names) for row in own_rows]
-            if journal.owner is not None:
+            if journal.current_message is not None:
                 # The journal has an owner once the task has begun to run.
                 own_rows.insert(0, rows.workflow_row(task, marks, started_at, ended_at))
 
@@ -313,7 +313,11 @@ def _has_ended_run(task: TaskDetails) -> bool:
     if task.journal is not None:
         # The owner identifies the message that has run the task last. It is None before the first run, and "" for the
         # sender's message. Any other message was sent by an earlier run, so that the task could go on.
-        return task.journal.owner not in {None, ""} or task.journal.wait is not None or task.journal.end is not None
+        return (
+            task.journal.current_message not in {None, ""}
+            or task.journal.wait is not None
+            or task.journal.end is not None
+        )
     has_own_outcome = task.why.failed_id in {None, task.id} and not task.is_group
     return has_own_outcome and task.state in {SUCCESS, *FAILED_STATES}
 

@@ -1,4 +1,4 @@
-"""Under a concurrency limit, a durable task gives up its place only where it waits."""
+"""Under a concurrency limit, a durable task gives up its permit only where it waits."""
 
 from contextlib import suppress
 from itertools import accumulate
@@ -95,7 +95,7 @@ def test_a_crash_beside_a_pause_leaves_no_place_behind(app, sandbox, pause, poin
 
 
 @pytest.mark.parametrize("wait", ["sleep", "wait_for", "call", "retry", "rate", "requeue"])
-def test_a_wait_after_a_pause_gives_up_the_place(app, sandbox, did, pause, other, wait):
+def test_a_wait_after_a_pause_gives_up_the_permit(app, sandbox, did, pause, other, wait):
     member = app.task(name="member")(lambda: None)
     paced = durable.Step("ask", limits=[Limit("pace", rate="6/m")])
 
@@ -127,7 +127,7 @@ def test_a_wait_after_a_pause_gives_up_the_place(app, sandbox, did, pause, other
 
 
 @pytest.mark.parametrize("end", ["error", "time limit", "crash limit", "replace"])
-def test_each_end_after_a_pause_frees_the_place(app, sandbox, did, pause, other, end):
+def test_each_end_after_a_pause_frees_the_permit(app, sandbox, did, pause, other, end):
     @app.task(bind=True, durable=True, limits=[LOCK])
     def deposit(self, account):
         pause()

@@ -165,7 +165,7 @@ def test_a_durable_call_is_refused_and_a_step_can_send_the_task(app, sandbox, op
 
 @both_options
 @pytest.mark.parametrize(
-    ("change", "owner_has_chain", "next_steps"),
+    ("change", "leader_has_chain", "next_steps"),
     [
         (lambda request: request.update(chain=None), True, 0),
         (lambda request: request.update(chain=None), False, 0),
@@ -175,11 +175,11 @@ def test_a_durable_call_is_refused_and_a_step_can_send_the_task(app, sandbox, op
     ],
 )
 def test_a_run_that_stops_its_chain_stops_those_of_equal_calls(
-    app, sandbox, options, winner, change, owner_has_chain, next_steps
+    app, sandbox, options, winner, change, leader_has_chain, next_steps
 ):
     work, runs = define(app, options, lambda task, _: bool(change(task.request)))
     for revision in (1, 2):
-        has_chain = owner_has_chain or revision != winner
+        has_chain = leader_has_chain or revision != winner
         (work.s(revision) | step(work, "echo") if has_chain else work.s(revision)).delay()
     sandbox.advance(20)
     assert (runs, len(sandbox.sent_of("echo"))) == ([winner], next_steps)
@@ -282,7 +282,7 @@ def test_debounced_calls_take_one_turn_of_a_rate_limit_for_each_run(app, sandbox
 
 
 @pytest.mark.parametrize("ending", ["retry", "kill", "replacement"])
-def test_a_duplicate_does_not_hold_up_its_owner_in_an_ordered_lane(app, sandbox, ending):
+def test_a_duplicate_does_not_hold_up_its_leader_in_an_ordered_lane(app, sandbox, ending):
     body, more, starts, _ = ENDINGS[ending]
     work, runs = define(app, UNIQUE, body, ordered_by="doc", **more)
     work.kill = sandbox.kill
@@ -292,7 +292,7 @@ def test_a_duplicate_does_not_hold_up_its_owner_in_an_ordered_lane(app, sandbox,
 
 
 @pytest.mark.parametrize("options", [{"unique_for": 60}, {"debounce": 5}])
-def test_equal_items_of_a_batch_task_share_one_place(app, sandbox, options):
+def test_equal_items_of_a_batch_task_share_one_position(app, sandbox, options):
     items = []
     work = app.batch_task(name="work", size=9, wait=1, shared=False, **options)(lambda new: items.extend(new) or new)
     assert group(work.s(1), work.s(1), work.s(2)).delay().get() == [1, 1, 2]
@@ -401,18 +401,18 @@ def test_a_call_runs_if_the_last_of_its_burst_never_starts(app, sandbox, end, wi
 
 
 @pytest.mark.parametrize("end", ["purged", "forgotten"])
-def test_a_call_runs_if_its_owner_is_removed(app, sandbox, end):
+def test_a_call_runs_if_its_leader_is_removed(app, sandbox, end):
     work, _ = define(app, UNIQUE, lambda task, n: retry_once(task, n) if n == 1 else n)
-    owner = work.delay(1)
+    leader = work.delay(1)
     sandbox.drain()
     if end == "purged":
         app.control.purge()
     else:
-        owner.forget()
+        leader.forget()
     assert in_chain(work, 2).get(1) == 2
 
 
-def test_a_call_that_its_owner_may_wait_for_fails(app, sandbox):
+def test_a_call_that_its_leader_may_wait_for_fails(app, sandbox):
     def body(task, revision):
         durable.step("send", lambda: in_chain(task, revision, task_id="again").id)
         durable.sleep("pause", 100)
@@ -441,12 +441,12 @@ def test_a_task_that_waits_for_its_own_plain_call_fails(app, sandbox, wait):
         work.delay().get(30)
 
 
-def test_a_call_fails_that_blocks_the_replacement_of_its_owner_in_an_ordered_lane(app, sandbox):
+def test_a_call_fails_that_blocks_the_replacement_of_its_leader_in_an_ordered_lane(app, sandbox):
     work, _ = define(app, UNIQUE, replace_by_itself, ordered_by="doc")
-    owner = in_chain(work, 1)
+    leader = in_chain(work, 1)
     blocking = in_chain(work, 2)
     sandbox.advance(400)
-    assert (owner.result, type(blocking.result)) == (1, TaskError)
+    assert (leader.result, type(blocking.result)) == (1, TaskError)
 
 
 def test_why_names_the_wait_for_an_equal_call(app, sandbox):
@@ -514,7 +514,7 @@ def test_calls_of_a_stranger_all_run_if_a_decorator_may_have_shifted_their_key(a
 @pytest.mark.parametrize(
     ("options", "winner", "phase"), with_both_options(["retrying", "replaced", "suspended"], only_unique="suspended")
 )
-def test_a_revoked_owner_leaves_the_work_to_an_equal_call(app, sandbox, options, winner, phase):
+def test_a_revoked_leader_leaves_the_work_to_an_equal_call(app, sandbox, options, winner, phase):
     replacement = app.task(name="replacement", shared=False)(lambda: None)
 
     def body(task, revision):
@@ -530,11 +530,11 @@ def test_a_revoked_owner_leaves_the_work_to_an_equal_call(app, sandbox, options,
         results[revision] = WAYS["link_error"](work, revision)
         sandbox.advance(1)
     sandbox.advance(10)
-    owner = results.pop(winner)
-    owner.revoke()
+    leader = results.pop(winner)
+    leader.revoke()
     ((revision, other),) = results.items()
     assert other.get(30) == revision
-    assert owner.state == "REVOKED"
+    assert leader.state == "REVOKED"
 
 
 def test_a_plain_call_does_not_get_the_result_of_a_revoked_call_that_has_replaced_itself(app, sandbox):

@@ -40,7 +40,7 @@ from celeriac._features.durable.journals.store import StoredJournal, find_stored
 from celeriac._features.durable.rules import Event, Journal
 from celeriac._settings.serializers import accepted_content, sealing_of
 
-_PLACE = ("event",)
+_PURPOSE = ("event",)
 """The label for which an event is sealed, that is, signed or encrypted if the app does that.
 
 A label keeps sealed data from being used elsewhere. One is enough for all events, because the data names the recipient.
@@ -105,7 +105,7 @@ def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) 
         return False
 
     app = stored.app
-    sealed = seal(sealing_of(app.conf, stored.encrypts), _PLACE, msgspec.msgpack.encode((recipient, event)))
+    sealed = seal(sealing_of(app.conf, stored.encrypts), _PURPOSE, msgspec.msgpack.encode((recipient, event)))
     event_text = base64.b64encode(sealed).decode("ascii")
 
     queue = stored.journal.queue or recipient.queue or _queue_of(app, recipient.task)
@@ -203,5 +203,5 @@ def _event_in(app: AppLike, message: Message) -> tuple[Recipient, Event] | None:
 
 
 def _decode_event(app: AppLike, event_text: str) -> tuple[Recipient, Event]:
-    data = unseal(sealing_of(app.conf), _PLACE, base64.b64decode(event_text))
+    data = unseal(sealing_of(app.conf), _PURPOSE, base64.b64decode(event_text))
     return msgspec.msgpack.decode(data, type=tuple[Recipient, Event])

@@ -7,14 +7,14 @@ therefore have entries of tasks that have ended, which a listing removes, but it
 that never waits causes no write here, and is not listed.
 
 A task *runs in the name of* another call if the revocation of that call also revokes the task, as that of a workflow
-revokes its steps. This module calls those calls the task's *owners* (`Journal.revoked_with`; `Journal.owner` is
+revokes its steps. This module calls those calls the task's *owners* (`Journal.revoked_with`; `Journal.ancestor` is
 unrelated). The task has a further entry under each owner. A revocation finds the task there and wakes it, because the
 delayed message that would otherwise run it again may not be due for hours.
 
 The two kinds of key are these, and the value of both is the task's id and name:
 
 - A *task key* is ``j``, 8 bytes of the start time, and a digest of 12 bytes of the id and the name (`index_key`).
-- An *owned key* is ``k``, a digest of 12 bytes of the owning call's id (`_owner_prefix`), and then the whole task key.
+- An *owned key* is ``k``, a digest of 12 bytes of the owning call's id (`_ancestor_prefix`), and then the whole task key.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from celeriac._features.durable.rules import Revocation
 INDEX_PREFIX = b"j"
 """Begins a task key. The task history, which shares the sorted keys, uses other first bytes."""
 _INDEX_END = b"k"
-"""The byte after `INDEX_PREFIX`, which sorts above every task key. Its equality with `OWNED_PREFIX` has no meaning."""
-OWNED_PREFIX = b"k"
+"""The byte after `INDEX_PREFIX`, which sorts above every task key. Its equality with `DESCENDANT_PREFIX` has no meaning."""
+DESCENDANT_PREFIX = b"k"
 """Begins the key of a task under a call in whose name it runs."""
 _KEYS_PER_SCAN = 500
 
@@ -133,15 +133,15 @@ def _unfinished_journals(
     return {key: stored for key, stored in journals_by_key.items() if key in keys}
 
 
-def revoke_owned_tasks(app: AppLike, ancestors: Sequence[str], *, terminate: bool) -> None:
-    """Revoke and wake the tasks of `owned_journals`. Raises BackendUnavailable or BrokerUnavailable."""
+def revoke_descendants(app: AppLike, ancestors: Sequence[str], *, terminate: bool) -> None:
+    """Revoke and wake the tasks of `descendant_journals`. Raises BackendUnavailable or BrokerUnavailable."""
     revocation: Revocation = "terminate" if terminate else "cancel"
-    for stored in owned_journals(app, ancestors):
+    for stored in descendant_journals(app, ancestors):
         if stored.journal.revocation not in (revocation, "terminate"):  # every worker looks, and one wakeup is enough
             revoke_journal(stored, revocation)
 
 
-def owned_journals(app: AppLike, ancestors: Sequence[str]) -> Iterator[StoredJournal]:
+def descendant_journals(app: AppLike, ancestors: Sequence[str]) -> Iterator[StoredJournal]:
     """Yield the unfinished tasks that run in the name of these calls and were ever suspended. Raises BackendUnavailable."""
     try:
         index = app._celeriac.state_store.backend("a durable task").sorted
@@ -154,7 +154,7 @@ def owned_journals(app: AppLike, ancestors: Sequence[str]) -> Iterator[StoredJou
         return
 
     wanted = set(ancestors)
-    for keys in _scan_prefixes(index, sorted(map(_owner_prefix, wanted))):
+    for keys in _scan_prefixes(index, sorted(map(_ancestor_prefix, wanted))):
         names = (msgspec.msgpack.decode(value, type=tuple[str, str]) for value in index.read_sorted(keys) if value)
         for stored in journals_of(app, sorted({task_id for task_id, _ in names})):
             if stored.journal.is_unfinished and not wanted.isdisjoint(stored.journal.revoked_with):
@@ -162,8 +162,8 @@ def owned_journals(app: AppLike, ancestors: Sequence[str]) -> Iterator[StoredJou
 
 
 def unfinished_ancestors(app: AppLike, ancestors: Sequence[str]) -> set[str]:
-    """Return the `ancestors` in whose name one of the `owned_journals` runs. Raises BackendUnavailable."""
-    found = {owner for stored in owned_journals(app, ancestors) for owner in stored.journal.revoked_with}
+    """Return the `ancestors` in whose name one of the `descendant_journals` runs. Raises BackendUnavailable."""
+    found = {ancestor for stored in descendant_journals(app, ancestors) for ancestor in stored.journal.revoked_with}
     return found.intersection(ancestors)
 
 
@@ -180,7 +180,7 @@ def _scan_prefixes(index: SortedStore, prefixes: Sequence[bytes]) -> Iterator[li
     start = prefixes[0]
 
     while True:
-        # In an owned key, the prefix is followed by a task key, which sorts below `_INDEX_END`. This bound therefore
+        # In a descendant key, the prefix is followed by a task key, which sorts below `_INDEX_END`. This bound therefore
         # lies just above the keys of the last prefix.
         keys = index.scan_sorted((start, prefixes[-1] + _INDEX_END), _KEYS_PER_SCAN)
         if found := [key for key in keys if key[:size] in wanted]:
@@ -194,13 +194,13 @@ def _scan_prefixes(index: SortedStore, prefixes: Sequence[bytes]) -> Iterator[li
 
 
 def _keys_of(stored: StoredJournal) -> list[bytes]:
-    """Return the task key, and an owned key for each call in whose name the task runs."""
+    """Return the task key, and a descendant key for each call in whose name the task runs."""
     key = index_key(stored)
-    return [key, *(_owner_prefix(owner) + key for owner in stored.journal.revoked_with)]
+    return [key, *(_ancestor_prefix(ancestor) + key for ancestor in stored.journal.revoked_with)]
 
 
-def _owner_prefix(owner: str) -> bytes:
-    return OWNED_PREFIX + hashlib.blake2b(owner.encode(errors="replace"), digest_size=12).digest()
+def _ancestor_prefix(ancestor: str) -> bytes:
+    return DESCENDANT_PREFIX + hashlib.blake2b(ancestor.encode(errors="replace"), digest_size=12).digest()
 
 
 def _required_index(app: AppLike) -> SortedStore:

@@ -22,7 +22,7 @@ from celeriac._core.model.message import Message, PeekedMessage
 from celeriac._core.wire.headers import decode_mapping
 from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal, journals_of
-from celeriac._features.durable.rules import Admission, Claimant
+from celeriac._features.durable.rules import Admission, Candidate
 
 V = TypeVar("V", bound=PeekedMessage)
 
@@ -76,22 +76,22 @@ class DurableMessages:
             admission, stored = self._admit(message)
             if stored is None or admission not in _CARRYING or stored in journals:
                 continue
-            # A journal has an owner from the task's first run on, and is over once the body can never run again.
-            if stored.journal.owner is not None and not stored.journal.is_over:
+            # A journal has a current message from the task's first run on, and is over once the body can never run again.
+            if stored.journal.current_message is not None and not stored.journal.is_over:
                 journals.append(stored)
         return journals
 
     def _admit(self, message: Message) -> tuple[Admission | None, StoredJournal | None]:
         """Return what a worker would do with a message, and its journal, if that is known."""
-        claimant = _claimant_of(message)
-        if claimant is not None:
+        candidate = _candidate_of(message)
+        if candidate is not None:
             for stored in self._journals.get(message.id, ()):
-                if rules.is_journal_of(stored.journal, claimant):
-                    return rules.admit(stored.journal, claimant, self._now), stored
+                if rules.is_journal_of(stored.journal, candidate):
+                    return rules.admit(stored.journal, candidate, self._now), stored
         return None, None
 
 
-def _claimant_of(message: Message) -> Claimant | None:
+def _candidate_of(message: Message) -> Candidate | None:
     """Read a message without its body, which may be pickled or encrypted. Return None if it is malformed."""
     try:
         headers = decode_mapping("headers", message.headers)
@@ -100,7 +100,7 @@ def _claimant_of(message: Message) -> Claimant | None:
         return None
 
     nesting = headers.get("replaced_task_nesting")
-    return Claimant(
+    return Candidate(
         task=message.task,
         queue=message.queue,
         nesting=nesting if isinstance(nesting, int) else 0,

@@ -20,7 +20,7 @@ from celeriac._settings.adapters import find_ineffective_options, make_entities
 from celeriac._settings.harmless import is_harmless
 from celeriac.app.base import Celeriac
 from celeriac.app.task_options import find_ineffective_task_options
-from celeriac.app.unused_options import attribute_owners, reads_attribute
+from celeriac.app.unused_options import attribute_definers, reads_attribute
 from celeriac.cli.commands.doctor.app_checks import location_of_task
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
 
@@ -85,7 +85,7 @@ def check_attributes(tasks: Mapping[str, Any]) -> Iterator[Finding]:
     # class.
     tasks_by_attribute: dict[tuple[int, str], list[Any]] = defaultdict(list)
     for task in tasks.values():
-        for owner in attribute_owners(task):
+        for owner in attribute_definers(task):
             for name, value in vars(owner).items():
                 if not name.startswith("_") and is_plain_data(value) and value is not None and value is not False:
                     tasks_by_attribute[id(owner), name].append(task)
