@@ -3,8 +3,8 @@
 A durable task records each finished step and gives up its slot while it waits. When it starts again, its body runs from
 the top, and recorded steps return their values instead of running. Each call has a name. If a name is used again, its
 uses are told apart by their order, which has to be the same in every run. So name the steps of items by their item, as
-in ``f"save {page.id}"``, and give concurrent branches different names. A *branch* is a thread or an asyncio task in
-which the body makes such calls. The records of one task are its *journal*.
+in ``f"save {page.id}"``, and give the calls of concurrent threads or asyncio tasks different names. The records of one
+task are its journal.
 
 A call such as `astep` must be awaited, or started as an asyncio task, before the body makes another call or returns.
 Otherwise the task fails with RuntimeError.
@@ -139,9 +139,9 @@ def loop(
 ) -> None:
     """Run a generator to its end, and continue after its last cursor if the task starts again.
 
-    A *cursor* is a value that the generator yields to say how far it has got, such as the id of the last finished item.
-    The cursor is saved at most once a second, and when the generator raises or the task is suspended. After a kill, the
-    items since then are repeated. A revocation stops the loop after its current item. Raises like `step`.
+    The generator yields a cursor to say how far it has got, such as the id of the last finished item. The cursor is
+    saved at most once a second, and when the generator raises or the task is suspended. After a kill, the items since
+    then are repeated. A revocation stops the loop after its current item. Raises like `step`.
 
     Args:
         name: The name of the loop, or a `Step` with options.

@@ -9,6 +9,16 @@ Read `calls.py` first, which prepares and encodes a call, and then `producer.py`
 through `async_producer.py`. `results.py` waits for results, and `listener.py` has the thread that waits on behalf of
 coroutines and callbacks.
 
+Terms
+-----
+
+- A *batch* collects the messages that are sent within a block of code, and publishes them in one request when the block
+  ends.
+- A *key argument* is one that an option such as `limit_by` or `ordered_by` names. Its value in a call is the key.
+- A *task's models* are its `TaskModels`, which convert its annotated arguments to plain data and back.
+- A *watch* is an object that is given task ids, and blocks until one of their records changes.
+- The *mapped task* is the one that a map, a call of a built-in task such as ``celery.map``, applies to a list of items.
+
 Sending a call
 --------------
 
@@ -41,6 +51,6 @@ Internal tasks
 --------------
 
 Some built-in tasks, such as the one behind a map, work for another task, and should be scheduled like it. Their
-messages name that task in a header (`_core/model/marks/internal_tasks.py`). `lanes.py` takes the priority and the lane of the
-message from that header, and `_core/engine/arrivals.py` takes its pool.
+messages name that task in a header (`_core/model/marks/internal_tasks.py`). `served_tasks.py` takes the priority and
+the lane of the message from that header, and `_core/engine/arrivals.py` takes its pool.
 """

@@ -9,15 +9,14 @@ drop it. It works in this order:
 3. It chooses the serializer, converts annotated arguments to plain data, and masks the arguments that must not appear
    in logs.
 4. It sends the signal ``before_task_publish``, whose receivers may change the call.
-5. A call of a durable, unique or debounced task gets a *stamp*: a property with the time of sending and a random token,
-   by which workers tell a second call from a redelivery of the first. This is unrelated to the stamped headers of a
-   workflow.
-6. A call with a fairness key, an order key or limits may get a *lane*: the part of its queue in which it waits.
+5. A call of a durable, unique or debounced task gets a property with the time of sending and a random token, its stamp,
+   by which workers tell a second call from a redelivery of the first.
+6. A call with a fairness key, an order key or limits may get a lane.
 7. `celeriac._core.wire.protocol2` encodes the call, and the size of the body is checked.
 
 A worker's child calls `make_follow_ups` for the calls that the outcome of a task causes, such as the next step of a
-chain. These *follow-ups* are built in the same way, but they are returned to the worker, which commits them together
-with that outcome.
+chain. These follow-ups are built in the same way, but they are returned to the worker, which commits them together with
+that outcome.
 
 When a running task sends a call, `record_child` notes it for the `children` of that task's result.
 """
@@ -174,8 +173,8 @@ def _with_send_time(call: Call, now: float) -> Call:
 def _with_watched_mark(call: Call) -> Call:
     """Add a property that tells nodes that a call is part of a watched replacement, if it is.
 
-    A replacement (`Task.replace`) is *watched* if other calls wait for its end, as the next run of a schedule may.
-    The call's `cancel_scope` says so, but a node does not read that header.
+    Other calls may wait for the end of a replacement, as the next run of a schedule does. The call's `cancel_scope`
+    says so, but a node does not read that header.
     """
     if names_watched_call(call.cancel_scope):
         return replace(call, properties={**call.properties, WATCHED_PROPERTY: True})

@@ -1,15 +1,13 @@
 """Dumping of the arguments of a call, and of the calls embedded in its message: later steps, callbacks, map items.
 
-To *dump* an argument is to convert it to plain data, such as dicts and lists, according to the annotation of its
-parameter. The worker converts it back. This matters most for a *model*: an instance of a dataclass, an attrs class, a
-msgspec struct or a pydantic model. In names such as `with_models`, a task's "models" are its `TaskModels`, the object
-that does these conversions for the task.
+An argument is dumped to plain data, such as dicts and lists, according to the annotation of its parameter, and the
+worker converts it back. This matters most for dataclasses, attrs classes, msgspec structs and pydantic models.
 
 A call is normally dumped when it is sent. An embedded call, however, is sent later by a worker, which has received it
 as plain data and cannot know the original types. So the first sender has to dump the embedded calls too.
 
 A workflow is a tree of expressions. A `Leaf` is one task, with its callbacks in `links` and its error callbacks in
-`errlinks`. A *map* is a call of a built-in task such as ``celery.map``, which applies another task to a list of items.
+`errlinks`.
 """
 
 from __future__ import annotations
@@ -101,9 +99,9 @@ def _models_of(app: AppLike, name: str) -> TaskModels | None:
 def _may_shift_keys(app: AppLike, name: str) -> bool:
     """Return whether the keys of a task could be read from the wrong positional argument.
 
-    A *key* is an argument that an option such as `limit_by` or `ordered_by` names. It is found by the position of its
-    parameter. If a decorator or a `__call__` stands before the function (`hides_signature`), it may add or remove
-    arguments, which *shifts* the others to other parameters. The calls of such a task have to be checked.
+    A key argument is found by the position of its parameter. If a decorator or a `__call__` stands before the function
+    (`hides_signature`), it may add or remove arguments, which shifts the others to other parameters. The calls of such
+    a task have to be checked.
     """
     task = app.tasks.get(name)
     return task is not None and task._celeriac.hides_signature and bool(task._celeriac.policy.key_arguments)

@@ -1,8 +1,8 @@
 """The secret with which the digests of lane, limit and unique keys are keyed (`_core/limits/keys.py`).
 
-Options such as `fair_by`, `limit_by` and `unique_by` name an argument, whose value is the call's key, for example the
-tenant ``acme``. Stores hold only a hash of that value, its *digest*. In an app that encrypts, a secret goes into the
-hash too. These keys are unrelated to the encryption keys, which the parameters `key` and `keys` below stand for.
+Stores do not hold the key of a call, for example the tenant ``acme``, but only its digest. In an app that encrypts, a
+secret goes into the hash too. These keys are unrelated to the encryption keys, which the parameters `key` and `keys`
+below stand for.
 
 The secret must stay the same during a *rotation*, in which a new key is added to `encryption_keys` and the old one is
 later removed. Otherwise the digests would change, and one tenant would have two lanes. So the secret is derived from

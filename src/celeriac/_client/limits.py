@@ -3,9 +3,9 @@
 Each ``make_`` function checks some options and builds the part of the task's policy that they describe. When a
 task is registered, they are called without the settings, only to report mistakes.
 
-Options such as `limit_by` and `fair_by` name parameters, whose values in a call are its *key*. `key_arguments` finds
-those parameters in the function's signature. A *shared* limit is one that holds for all workers together: a named
-`Limit`, the task's `max_concurrency`, or its `rate_limit` with ``rate_scope="global"``.
+`key_arguments` finds the parameters that options such as `limit_by` and `fair_by` name in the function's signature. A
+*shared limit* is one that holds for all workers together: a named `Limit`, the task's `max_concurrency`, or its
+`rate_limit` with ``rate_scope="global"``.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Calls that are sent on behalf of another task: `map`, `starmap`, `chunks` and the option `route_name`.
 
-A *map* is one message for a built-in task such as ``celery.map``, which applies another task, the *mapped* task, to a
-list of items. Its keyword arguments are ``{"task": signature, "it": items}``. The map takes its route and some other
-options from the mapped task.
+A map is one message, whose keyword arguments are ``{"task": signature, "it": items}``. The map takes its route and some
+other options from the mapped task.
 
 Normally the worker calls the mapped task as a plain function for each item. But some options, such as a limit or
 `unique_for`, work only for a call that has its own message. The map of such a task is *expanded*: the worker replaces

@@ -1,7 +1,7 @@
 """`Limit`, and the methods with which a running task corrects its cost or holds back further starts.
 
-The state of a limit is kept in the state store, in a *bucket*. A limit with `by` has one bucket for each key, which is
-stored under a hash of the key, its *digest*. Before a run starts, it is charged its cost in the bucket.
+The state of a limit is kept in a bucket in the state store. A limit with `by` has one bucket for each key, which is
+stored under the key's digest. Before a run starts, it is charged its cost in the bucket.
 
 `Limit.correct` and `Limit.cooldown` change that bucket. They are not told which call is running, so each run leaves a
 `LimitedCall` in its context, where `_running_calls` finds it.

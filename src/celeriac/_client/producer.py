@@ -4,14 +4,12 @@
 broker if this is the first send, publishes the message, retries for a bounded time if the broker is unavailable, and
 returns once the broker has accepted the message.
 
-A message is not always published at once. A *batch* collects the messages that are sent within a block of code, and
-publishes them in one request when the block ends. The current batch is kept in a context variable, so each thread and
-each coroutine has its own. Batches serve these cases:
+A message is not always published at once. The current batch, if there is one, collects it. That is kept in a context
+variable, so each thread and each coroutine has its own. Batches serve these cases:
 
 - ``with app.batch():`` publishes the messages of the block together.
 - With the option ``transaction``, the batch is written in the caller's database transaction.
-- An *atomic body*, which is the function of a task with ``atomic=True``, has its messages written in the transaction in
-  which it runs.
+- The body of an atomic task has its messages written in the transaction in which it runs.
 - ``adelay()`` runs the ordinary sending code inside a batch, where it does not wait for the broker, and then awaits the
   publishing of that batch, normally by `celeriac._client.async_producer`.
 - A worker collects the messages that an override of `apply_async` sends for a follow-up, such as the next step of a
@@ -74,7 +72,7 @@ _ADDRESSES_MAX = 64
 """The number of other brokers to which a process stays connected."""
 
 _MARK_INTERVAL_S = 30.0
-"""The time between two checks for the *mark* that ``celeriac migrate`` leaves in a broker that it has moved."""
+"""The time between two checks for the mark that ``celeriac migrate`` leaves in a broker that it has moved."""
 
 
 class SendTarget(Enum):

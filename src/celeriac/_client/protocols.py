@@ -2,9 +2,9 @@
 
 `celeriac.app.task_internals` and `celeriac.app.internals` implement the protocols for ``_celeriac``.
 
-A task's *keys* are the arguments that options such as `limit_by` name, and its *models* are the conversions of its
-annotated arguments. Both find a positional argument by the task's signature. A decorator that adds or removes
-arguments *shifts* the others to other parameters, and the ``require_`` methods refuse a call for which that may happen.
+A task's key arguments and its models both find a positional argument by the task's signature. A decorator that adds or
+removes arguments shifts the others to other parameters, and the ``require_`` methods refuse a call for which that may
+happen.
 """
 
 from __future__ import annotations
@@ -203,7 +203,7 @@ class ResultFeaturesLike(Protocol):
     def describe_timer(self, app: AppLike, continuation: Message) -> str | None:
         """Like `describe_wait`, for a delayed message that continues a durable task.
 
-        Return None unless it is a *timer*: the message that resumes the task when the time of its wait is over.
+        Return None unless it is the timer of a wait.
         """
         ...
 

@@ -1,17 +1,16 @@
 """The result consumer, which reads the states and results of tasks from the result backend, and waits for them.
 
-This is the last stage in the life of a task. A worker has stored a *record*, which is the encoded state and result of
-the task, and `AsyncResult` asks the app's `ResultConsumer` for it. A record is *final* if its state is SUCCESS, FAILURE
-or REVOKED. The consumer returns records as they are stored, and its callers decode them.
+This is the last stage in the life of a task. A worker has stored the record with the state and result of the task, and
+`AsyncResult` asks the app's `ResultConsumer` for it. A record is *final* if its state is SUCCESS, FAILURE or REVOKED.
+The consumer returns records as they are stored, and its callers decode them.
 
 Backends differ in how a caller can wait. Some notify it of new records (`Backend.waits`), and others can only be read.
-The consumer hides that difference behind a *watch*: an object that is given task ids, and blocks until one of their
-records changes. For a backend without notifications it uses a `PolledWatch`, which reads at an interval that grows
-while nothing changes.
+The consumer hides that difference behind a watch. For a backend without notifications it uses a `PolledWatch`, which
+reads at an interval that grows while nothing changes.
 
 A blocking caller waits in its own thread. Coroutines and callbacks share the thread of `celeriac._client.listener`. A
-blocking wait without a timeout has *stalled* if nothing has arrived for five seconds. The consumer reports that once,
-so that the app can log why the task does not start.
+blocking wait without a timeout has stalled if nothing has arrived for five seconds. The consumer reports that once, so
+that the app can log why the task does not start.
 
 The backend is opened on first use. The consumer is thread-safe, and a forked child shares nothing with its parent.
 """

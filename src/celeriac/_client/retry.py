@@ -4,9 +4,9 @@
 together with the run's outcome.
 
 An operator may also retry a task by hand after it has used up its retries. Its message is requeued unchanged, so its
-count of retries is still at the limit. The operator therefore leaves a *grant* for that message in the state store. A
-run that finds its grant begins a new *round*: its retries are counted from the start again, and a header has the number
-of the round (`celeriac._core.model.marks.retry_rounds`).
+count of retries is still at the limit. The operator therefore leaves a grant for that message in the state store. A run
+that finds its grant begins a new round: its retries are counted from the start again, and a header has the number of
+the round (`celeriac._core.model.marks.retry_rounds`).
 
 Three private attributes of the request carry state within one run:
 

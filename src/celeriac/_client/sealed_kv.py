@@ -1,11 +1,11 @@
 """The state store of an app that signs or encrypts, which protects the stored values that workers act on.
 
-To *seal* a value is to sign or encrypt it together with its key in the store. Someone who can write to the store, but
-lacks the app's signing or encryption key, can then neither change the value nor copy it to another key. A value that
-fails this check when it is read is *refused*.
+A value is sealed together with its key in the store. Someone who can write to the store, but lacks the app's signing or
+encryption key, can then neither change the value nor copy it to another key. A value that fails this check when it is
+read is *refused*.
 
-Only some values are sealed. A *family* is the set of keys with one prefix, such as ``unique:``, and `SEALED_FAMILIES`
-has the prefixes. All other values pass through unchanged.
+Only some values are sealed. `SEALED_FAMILIES` has the prefixes of their keys, such as ``unique:``. All other values
+pass through unchanged.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The features that Celeriac adds to a task, with one folder for each.
 
 A plain task is sent, runs in a worker, and leaves a result. Each feature here changes that course for the tasks that
-ask for it. The docstring of each folder explains the problem, and lists the stored keys, the modules, and the places
-outside the folder that know the feature. All of it is private: users reach a feature through the options and methods of
-a task, `celeriac.durable` and `celeriac.emit`.
+ask for it. The docstring of each folder explains the problem, and lists the terms, the stored keys and the modules. All
+of it is private: users reach a feature through the options and methods of a task, `celeriac.durable` and
+`celeriac.emit`.
 
 - `durable/`: A task records its steps, so that it continues after a crash and can wait for days without a worker.
 - `equal_calls/`: Calls with equal arguments share one run (the options `unique_for` and `debounce`).
@@ -11,15 +11,12 @@ a task, `celeriac.durable` and `celeriac.emit`.
 - `atomic/`: The writes of a task to the broker's database are committed exactly once.
 - `batches/`: One call of a function processes the items of many messages.
 
-These pages use the terms of ARCHITECTURE.md. In particular, the *node* is the process of a worker that claims and
-settles messages, a *child* is a process that runs tasks, and the *state store* is the key-value store in which features
-keep their data. The *body* of a task is the user's function, and a *run* is one execution of it.
-
 Conventions
 -----------
 - A module named ``rules`` is pure. It has the stored values of its feature and the decisions about them, and uses no
   store, thread or clock.
-- A module named ``interceptor`` is the worker's part. It decides, before the body runs, what becomes of a delivered message.
+- A module named ``interceptor`` is the worker's part. It decides, before the body runs, what becomes of a delivered
+  message.
 - No package below this one imports it. That includes `_core/`, `adapters/`, `worker/`, `_client/`, `result/` and
   `canvas/`. The packages above it, such as `operations/` and `app/`, import what they need.
 - A feature's marks on messages are in `_core/model/`, because the lower layers have to read them. Its commands and
@@ -27,8 +24,9 @@ Conventions
 
 Since the lower layers cannot import a feature, they call it through protocols, on objects that they are given:
 
-- A child asks the task for the interceptors of a delivery, and calls them through `RunInterceptor` (`worker/child/interceptors.py`).
-  `app/task_internals.py` creates them, in the order in which they decide: equal calls, then durable or atomic.
+- A child asks the task for the interceptors of a delivery, and calls them through `RunInterceptor`
+  (`worker/child/interceptors.py`). `app/task_internals.py` creates them, in the order in which they decide: equal
+  calls, then durable or atomic.
 - `AsyncResult` calls the object in `results.py`, through `ResultFeaturesLike` (`_client/protocols.py`).
 - A `Run` (`_core/model/runs/context.py`) has the attributes `durable`, `atomic` and `output`, which are None unless the
   feature takes part. Their protocols are in `_core/model/marks/durable.py`, `_core/model/runs/atomic.py` and
@@ -51,15 +49,15 @@ A module may import another feature only from an earlier line of this list:
 Adding a feature
 ----------------
 1. Add a folder with a docstring like those of the others, and a row to ``FEATURE_IMPORTS``.
-2. Declare the options in `_core/model/calls/options.py`, `_client/options.py` and `app/task_options.py`. If a worker needs
-   one, add a field to `TaskPolicy` (`_core/model/calls/policy.py`). A task that sets a new field no longer takes the short
-   path of `_core/engine/plain.py`, on which no interceptor is asked.
+2. Declare the options in `_core/model/calls/options.py`, `_client/options.py` and `app/task_options.py`. If a worker
+   needs one, add a field to `TaskPolicy` (`_core/model/calls/policy.py`). A task that sets a new field no longer takes
+   the short path of `_core/engine/plain.py`, on which no interceptor is asked.
 3. Keep the data in the state store, so that no adapter has to change, and add each family of keys to
    `_core/model/stores/state_keys.py`. A feature that needs code in every store, a new port or a new process needs a design
    decision (ADR) that says why.
 4. If the feature decides whether a message runs, write a `RunInterceptor` and return it from `run_interceptors` in
-   `app/task_internals.py`. If the interceptor waits for a store, extend `has_blocking_interceptors` too. Import the feature inside
-   the function, so that programs which do not use it do not load it.
+   `app/task_internals.py`. If the interceptor waits for a store, extend `has_blocking_interceptors` too. Import the
+   feature inside the function, so that programs which do not use it do not load it.
 5. If the option holds only for a call that has a message of its own, add it to `_client/own_message.py`. The task is
    then sent instead of called when it is part of a map or is an error callback.
 6. Decide what happens when an operator revokes, deletes, moves or retries such a call (`operations/`), and whether a

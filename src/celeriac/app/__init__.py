@@ -9,6 +9,9 @@ Read `base.py` first, which has `Celeriac`, and then `task.py`, which has `Task`
 Users subclass `Celeriac` and `Task`, and their own attributes must not collide with those of the implementation.
 Whatever only Celeriac itself uses is therefore in one attribute, `_celeriac`, whose classes are in `internals.py` and
 `task_internals.py`.
+
+An option is *guessed* if Celeriac does not have it but people try it, usually because another task queue has it, such
+as ``retry=5``. It causes a warning that names the right option.
 """
 
 from __future__ import annotations

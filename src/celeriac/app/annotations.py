@@ -2,9 +2,6 @@
 
 An *annotation* is here a mapping of attribute names to values, as in Celery, and not a type hint. For example,
 ``{"shop.pay": {"rate_limit": "10/m"}}`` has one annotation, for the task ``shop.pay``.
-
-A *guessed* option is a name that Celeriac does not have but that people try, usually because another task queue has it,
-such as ``retry=5``. It causes a warning that names the right option.
 """
 
 from __future__ import annotations

@@ -386,8 +386,7 @@ class AppInternals:
     def without_spent_timers(self, views: Sequence[PeekedMessage]) -> Sequence[PeekedMessage]:
         """Return the messages without the spent timers.
 
-        A *timer* is the delayed message that resumes a durable task when the time of its wait is over. It is *spent* if
-        another message, such as that of an event, has ended the wait earlier.
+        The timer of a durable task is spent if another message, such as that of an event, has ended the wait earlier.
         """
         from celeriac._features.durable.journals.messages import without_spent_timers  # few programs need it
 

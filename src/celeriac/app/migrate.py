@@ -4,9 +4,9 @@ Messages are claimed from the source and acknowledged there only after the desti
 interruption can duplicate a message but cannot lose one. Callbacks receive ``(body, message)``: `body` is a dict with
 the keys ``id``, ``task``, ``args`` and ``kwargs``, and `message` is a `QueuedMessage`.
 
-Copying and moving both use the *scan* of `start_filter`, which claims each due message of some queues, as a worker
-would, and passes it to a filter. A message that is not acknowledged stays claimed until the scan ends, so that the scan
-does not meet it twice, and is then returned to its queue.
+Copying and moving both use `start_filter`, whose scan claims each due message of some queues, as a worker would, and
+passes it to a filter. A message that is not acknowledged stays claimed until the scan ends, so that the scan does not
+meet it twice, and is then returned to its queue.
 """
 
 from __future__ import annotations

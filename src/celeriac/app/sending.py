@@ -4,20 +4,20 @@ Both look up the task's options and then call `publish_call`. It has `celeriac._
 the message to a producer, and returns the `AsyncResult`. Most calls need nothing else. This module exists for those
 that do, and sends each call in the first of these ways that applies:
 
-1. During a *dry run*, which replays a durable task only to check it, the call is encoded but not published.
+1. During the dry run of a durable task, the call is encoded but not published.
 2. A call whose option ``connection`` or ``producer`` names another broker goes to the producer for that broker.
 3. A call of a task with the option `unique_for` is published only if no equal call was sent within that time. Otherwise
-   the caller gets the result of the earlier call. A call of a task with the option `debounce` is published with a delay,
-   and then recorded as the last of its *burst*, which is a series of equal calls that follow each other closely.
+   the caller gets the result of the earlier call. A call of a task with the option `debounce` is published with a
+   delay, and then recorded as the last of its burst.
 4. Any other call goes to the app's producer, which publishes it or adds it to the caller's open batch.
 
-The sender takes the third way only if the message is published at once, and not in a batch or a transaction,
-and if nothing depends on this particular message, as a chain or a given task id does. Otherwise it sends the call as
-usual, and a worker compares it with the equal ones.
+The sender takes the third way, the shortcut, only if the message is published at once, and not in a batch or a
+transaction, and if nothing depends on this particular message, as a chain or a given task id does. Otherwise it sends
+the call as usual, and a worker compares it with the equal ones.
 
-A *stamp* is a property of a message that says when the call was sent. The calls of durable, unique and debounced tasks
-have one (`is_stamped`). For the last two kinds (`compares_calls`), it is a `SendStamp`, by which workers put equal
-calls in order (`celeriac._features.equal_calls.stamps`). `make_call` adds the stamp of a durable call by itself.
+The calls of durable, unique and debounced tasks have a stamp that says when they were sent (`is_stamped`). For the last
+two kinds (`compares_calls`), it is a `SendStamp`, by which workers put equal calls in order
+(`celeriac._features.equal_calls.stamps`). `make_call` adds the stamp of a durable call by itself.
 """
 
 from __future__ import annotations
@@ -170,8 +170,8 @@ def _send_compared(
 ) -> tuple[EncodedCall, str]:
     """Send a unique or debounced call. Return it with its id or, if it is dropped, with that of the earlier call.
 
-    The sender takes the *shortcut* if it does the comparing itself, instead of leaving that to a worker. The module's
-    docstring says when it may. There are three cases:
+    With the shortcut, the sender does the comparing itself instead of leaving that to a worker. The module's docstring
+    says when it may. There are three cases:
 
     - Without the shortcut, or with neither a key nor a delay to use, the call is sent as usual, with its stamp.
     - A unique call is published only if no equal call holds its key.

@@ -2,8 +2,8 @@
 
 This is where the life of a task begins. ``@app.task`` makes a subclass of `Task` for the decorated function, and
 registers one instance of it with the app. Programs use that instance to send calls (`delay`, `apply_async`) and to
-build workflows (`s`, `signature`). While a worker runs the task's function, which is called its *body*, the body uses
-the same instance to read its `request`, to `retry` and to report progress.
+build workflows (`s`, `signature`). While a worker runs the task's body, that uses the same instance to read its
+`request`, to `retry` and to report progress.
 
 `apply_async` checks the arguments against the body's signature, and passes the call to `celeriac.app.sending`, which
 encodes and publishes it. There are two exceptions: with the setting `task_always_eager` the task runs in the calling

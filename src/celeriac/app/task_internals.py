@@ -6,20 +6,18 @@ names, and keeps everything else in a `TaskInternals`.
 
 That object takes part in three stages of a task's life:
 
-- When the app registers the task, `bind` checks its options and inspects its *body*, which is the function that the
-  task runs.
+- When the app registers the task, `bind` checks its options and inspects its body.
 - When a call is sent, `resolved` supplies the task's options merged with the settings (`ResolvedOptions`).
 - In a worker, `policy` supplies the options that govern a run (`TaskPolicy`), and `perform` calls the body. The
-  worker's code also reaches the app's stores through this object, and gets from it the *interceptors* of a delivery: the
-  objects with which unique, debounced, durable and atomic tasks decide whether the body runs.
+  worker's code also reaches the app's stores through this object, and gets from it the interceptors of a delivery, with
+  which unique, debounced, durable and atomic tasks decide whether the body runs.
 
 `resolved` and `policy` are cached. They are computed again after an option of the task has been assigned or a setting
 has changed.
 
-Some features read the arguments of a call by the names of their parameters. *Keys* are the arguments that an option
-such as `limit_by` or `ordered_by` names. *Models* are the conversions between annotated parameter types, such as
-dataclasses, and plain data (`celeriac._core.wire.arguments`). If a decorator or a `__call__` supplies arguments of its
-own, the positional arguments of a call may be *shifted*: they reach other parameters than the signature suggests.
+Some features read the arguments of a call by the names of their parameters: the key arguments, and those that the
+task's models convert (`celeriac._core.wire.arguments`). If a decorator or a `__call__` supplies arguments of its own,
+the positional arguments of a call may be shifted: they reach other parameters than the signature suggests.
 `argument_names` decides whether that can happen. The ``require_`` methods refuse such a call with a TypeError, so that
 no feature reads the wrong argument.
 """

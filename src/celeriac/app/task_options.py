@@ -1,8 +1,8 @@
 """The options of the task decorators: their types for editors and type checkers, and the checks of their names.
 
 An unknown option normally becomes an attribute of the task, because applications keep their own values there. There are
-two exceptions. A *misspelled* option, which differs from a real one by a letter or two, is refused. A *guessed* option,
-which is a name that people try because other task queues have it, causes a warning that names the real one.
+two exceptions. A *misspelled* option, which differs from a real one by a letter or two, is refused. A guessed option
+causes a warning that names the real one.
 """
 
 from __future__ import annotations

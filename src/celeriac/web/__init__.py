@@ -4,8 +4,8 @@ A browser or a program in another language cannot import the app. The *gateway* 
 read results as JSON, and the status views (`status.py`) report the state of a task. A webhook task (`webhooks.py`) has
 its work done by another web server. Read `gateway.py` first.
 
-Every request to the gateway and the console is checked in `security.py`. A gateway exposes only some tasks, but a
-stored result does not name its task, so `operations/gateway/exposure.py` decides which ids the gateway answers for.
+Every request to the gateway and the console is checked in `security.py`. Clients may call only the *exposed* tasks, but
+a stored result does not name its task, so `operations/gateway/exposure.py` decides which ids the gateway answers for.
 
 Repeated requests
 -----------------

@@ -1,10 +1,9 @@
 """The annotations of an exposed task: as checks of the arguments that clients send, and as JSON Schema.
 
-A task is *exposed* if HTTP clients may call it through the gateway. Their arguments arrive as JSON. The gateway checks
-each one against the annotation of its parameter, so that a wrong call is refused before it is sent.
+The arguments of HTTP clients arrive as JSON. The gateway checks each one against the annotation of its parameter, so
+that a wrong call is refused before it is sent.
 
-A `Codec` converts between the values of one annotation and plain JSON data: it *loads* plain data as the annotated
-type, and *dumps* a value back. A *model* is a dataclass, an attrs class, a msgspec struct or a pydantic model.
+A `Codec` loads plain JSON data as the type of one annotation, and dumps a value back.
 """
 
 from __future__ import annotations
@@ -179,7 +178,7 @@ def _has_schema(annotation: Any) -> bool:
 def annotation_schemas(tasks: Iterable[TaskParameters]) -> tuple[dict[int, dict[str, Any]], dict[str, Any]]:
     """Return the schemas of the tasks' annotations by their `id`, and the components that those refer to.
 
-    The *components* are the named schemas that an OpenAPI document shares. pydantic describes the annotations that have
+    The components are the named schemas that an OpenAPI document shares. pydantic describes the annotations that have
     pydantic models, and msgspec all others. Each of the two gets all of its annotations at once, so that it can tell
     classes of the same name apart.
     """

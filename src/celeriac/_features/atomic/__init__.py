@@ -5,7 +5,7 @@ acknowledged, the message is delivered again and the payment is made twice.
 
 If the broker is in the application's own PostgreSQL or MySQL database, ``atomic=True`` prevents that. The body runs in
 a transaction that Celeriac begins and commits. That transaction also stores the tasks that the body has sent, and a
-*completion record* with its return value. Either all of this is committed or nothing is. The node then settles the
+completion record with its return value. Either all of this is committed or nothing is. The node then settles the
 message as it does for any task. A later delivery of the same call finds the record, skips the body, and goes on with
 the recorded value.
 
@@ -37,25 +37,15 @@ Read `transaction.py` first.
 - `interceptor.py` is the worker's part. It encodes and decodes the completion record, and looks for one before a final state
   is recorded.
 
-Outside this folder
--------------------
-- `_client/options.py` declares the option, and refuses it with ``acks_late=False``, ``durable=True`` or a coroutine.
-  `schedules/entries.py` refuses a periodic task with a fixed id, and `canvas/replace.py` refuses `replace` and
-  `add_to_chord`. `worker/node/startup.py` refuses to start on a broker that is not PostgreSQL or MySQL.
-- `_client/own_message.py` has the task sent instead of called when it is part of a map or is an error callback.
-- `_core/model/runs/atomic.py` has `AtomicControl`, the protocol of `Run.atomic`, and `_core/model/calls/policy.py` has
-  `is_atomic`. `_core/model/ports/transactions.py` has `TaskTransaction`, which the broker implements.
-- `app/task_internals.py` creates the interceptor, encloses the body in the transaction, and provides `Task.connection`.
-- `_client/producer.py` collects the messages that the body sends (`AtomicBatch`), and stores them in the transaction.
-- `adapters/sql/atomic.py` has the transaction, its locks and the statements for the record. `adapters/sql/django.py`
-  runs it on Django's connection, `adapters/sql/transactions.py` creates it, and `adapters/sql/schema.py` has the table.
-- `adapters/sql/leases.py` and `adapters/sql/broker.py` end the database session of a run whose lease has expired, and
-  delete old records.
-- `_core/engine/arrivals.py` and `_core/engine/settle.py` leave every final state to a child. `_core/engine/running.py`
-  and `worker/observers/base.py` accept that the child may report a success instead.
-- `worker/child/outcome.py` returns the message to its queue if the run has no outcome, and `_core/logs/tasks.py` has
-  the log lines.
-- `_features/equal_calls/gate.py` lets a redelivered call finish even if an equal one has been sent since.
+Related code that does not import the feature
+--------------------------------------------- Most code that knows atomic tasks imports this package,
+`_core/model/runs/atomic.py` or `_core/model/ports/transactions.py`, or reads `is_atomic` or `Run.atomic`. This does
+not:
+
+- `schedules/entries.py` refuses a periodic task with a fixed id.
+- `adapters/sql/schema.py` has the table. `adapters/sql/leases.py` and `adapters/sql/broker.py` end the database session
+  of a run whose lease has expired, and delete old records.
+- `_core/engine/arrivals.py` leaves every final state to a child. `_core/engine/running.py` and
+  `worker/observers/base.py` accept that the child may report a success instead.
 - `operations/migrate/contents.py` and `adapters/sql/transfer.py` copy the records when a store is moved.
-  `operations/deployment/hand_back.py` does not give an atomic task to Celery unless it is forced to.
 """

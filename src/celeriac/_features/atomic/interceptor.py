@@ -1,7 +1,7 @@
 """The worker's part in an atomic task.
 
-The body of an atomic task commits a *completion record* together with its own writes. If the process dies after that,
-the next delivery continues from the record instead of running the body, and the task succeeds.
+The body of an atomic task commits a completion record together with its own writes. If the process dies after that, the
+next delivery continues from the record instead of running the body, and the task succeeds.
 """
 
 from __future__ import annotations

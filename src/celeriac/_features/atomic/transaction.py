@@ -1,9 +1,9 @@
 """The transaction around the body of an atomic task.
 
-The body's writes are committed together with a *completion record*, which shows that this call has committed and holds
-its return value. The node then settles the message as it does for any task. If the process dies before that, the next
-delivery finds the record and continues from it instead of running the body. A run reports an error only if it knows
-that nothing was committed; otherwise it returns its message to the queue, and the next delivery finds out.
+The body's writes are committed together with the call's completion record. The node then settles the message as it does
+for any task. If the process dies before that, the next delivery finds the record and continues from it instead of
+running the body. A run reports an error only if it knows that nothing was committed; otherwise it returns its message
+to the queue, and the next delivery finds out.
 """
 
 from __future__ import annotations

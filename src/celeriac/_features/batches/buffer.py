@@ -4,8 +4,7 @@ Each message of a batch task runs as a coroutine, which adds its item to the tas
 calls the body with a list of items when it has enough of them, when one has waited long enough, or when the worker is
 shutting down. Until then the worker holds each message as it holds any running task, so a killed worker loses none.
 
-The *item* is the one argument of a message, and the *body* is the user's function, which takes a list of items. Each
-message has a `Run` of its own, and the body runs in one more `Run`, which belongs to no message.
+Each message has a `Run` of its own, and the body runs in one more `Run`, which belongs to no message.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """Rebuilding recorded errors, and checking that the same ``except`` clause catches them as in the first run.
 
-A durable task records the outcome of each step, and every later run *replays* the body with the recorded outcomes. If a
-step fails and the body catches the error, every replay has to raise an error of the same class, or the body would take
-another path. The replay may run in a process that has not loaded that class. The error then gets a stand-in class with
-the same bases, which is correct only if the body cannot name the real class.
+If a step fails and the body catches the error, every replay has to raise an error of the same class, or the body would
+take another path. The replay may run in a process that has not loaded that class. The error then gets a stand-in class
+with the same bases, which is correct only if the body cannot name the real class.
 
 The body can name it in two cases. If the class has moved to another module, the task fails with an explanation. If the
 ``except`` clause itself loads the class, as ``client.exceptions.NoSuchKey`` does, the run ends, and the task is

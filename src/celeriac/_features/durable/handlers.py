@@ -1,15 +1,15 @@
 """Keeps the clean-up in an error handler of the body from overtaking the steps that are still running.
 
 ``asyncio.gather`` raises the first error at once, and leaves its other steps running. If the handler of that error made
-a refund straight away, the refund could come before the charge. A durable call in an ``except`` or ``finally`` block
-of the body therefore waits for the calls that were *open* when the block began, which means that they had begun and
-had neither returned nor raised.
+a refund straight away, the refund could come before the charge. A durable call in an ``except`` or ``finally`` block of
+the body therefore waits for the calls that were open when the block began: those that had begun and had neither
+returned nor raised.
 
 Python does not report the beginning of a handler. The open calls are noted when the handler first uses a function of
 `celeriac.durable`, which includes all earlier ones that have not ended by then.
 
-A *branch* is a further thread or asyncio task that makes durable calls. Its own handlers wait for nothing, because
-they usually concern one item, and would otherwise be held up by the steps of all other items.
+The handlers of any other branch wait for nothing, because they usually concern one item, and would otherwise be held up
+by the steps of all other items.
 """
 
 from __future__ import annotations

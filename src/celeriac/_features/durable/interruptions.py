@@ -1,9 +1,9 @@
 """Cancelling the coroutine of an interruptible step when its task is revoked.
 
 A run of a durable task usually looks for a revocation only between its steps and waits. While a step with
-``interruptible=True`` is running, a thread also reads the task's *journal*, the record of its progress in the state
-store, several times a second. The journal is the one place that every revocation of a durable task reaches, so this
-needs no remote control, and works in the same way on every broker and in the sandbox.
+``interruptible=True`` is running, a thread also reads the task's journal several times a second. The journal is the one
+place that every revocation of a durable task reaches, so this needs no remote control, and works in the same way on
+every broker and in the sandbox.
 
 The step is cancelled as by `asyncio.timeout`: its coroutine sees `CancelledError` once, in the asyncio task that awaits
 the step, and the code around the step does not see that error.

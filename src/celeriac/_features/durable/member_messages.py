@@ -1,10 +1,7 @@
 """Checking the members of `durable.call`, and building their messages.
 
-A durable task uses `durable.call` to send one task, or a group of tasks, and wait for their outcomes. It is then their
-*caller*, and each of these tasks is a *member* of the call. A `Expression` is any signature, and a `Leaf` is that of one task.
-
-A member is one task with one message, so sending it again repeats nothing but that task. This is why a chain, a chord
-and a task that replaces itself cannot be members: their retry would repeat the parts that had succeeded.
+A member is one task (a `Leaf`) with one message, so sending it again repeats nothing but that task. This is why a
+chain, a chord and a task that replaces itself cannot be members: their retry would repeat the parts that had succeeded.
 
 A called task does not know that a durable task waits for it. Each member of a call is therefore extended by a last step
 and an error callback, both of the built-in task ``celery.notify``, which name the caller. Our workers read the caller

@@ -1,18 +1,15 @@
 """The check that a replay takes the same path through the body as the earlier runs did.
 
-Every run of a durable task starts the body from its first line. A step or wait (a *durable call*) that already has an
-*entry* in the task's journal returns the recorded outcome, which is the *replay*. An entry is a *record* if its call
-has ended, and an *open step* if the call has only begun. A *branch* is a further thread or asyncio task that makes
-calls. The `CallSite` of a call says who has made it: the ``body``, a ``branch``, or either while the other was in a call
-too (``overlap``).
-
 The code of a task may be changed while the task waits. Durable calls find their entries by name, so a replay may skip
 entries without harm. A call without an entry is different: if it comes before the point at which the last run stopped,
 it may be a renamed step, whose work would be done twice. New work is therefore allowed only from that point on, and
-otherwise the task fails with `JournalMismatch`. The methods return such a *problem* as the text of that error.
+otherwise the task fails with `JournalMismatch`. The methods return such a problem as the text of that error.
 
-The task also fails if the replay passes over recorded *clean-up*, which is work that was done in the handler of an
-error or under `durable.shielded`. That work may have undone the steps that the replay takes for done.
+The task also fails if the replay passes over recorded clean-up, which may have undone the steps that the replay takes
+for done.
+
+The `CallSite` of a call says who has made it: the ``body``, a further ``branch``, or either while the other was in a
+call too (``overlap``).
 """
 
 from __future__ import annotations

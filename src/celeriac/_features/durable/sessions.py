@@ -1,10 +1,9 @@
 """Detection of the SQLAlchemy transactions that stay open across durable calls.
 
-The steps and waits of a durable task are its *durable calls*. A wait ends the run with an exception that unwinds the
-body. That rolls back an open transaction, but the steps in it stay recorded as done, and are never repeated. A durable
-call inside such a transaction is therefore refused.
+A wait ends the run with an exception that unwinds the body. That rolls back an open transaction, but the steps in it
+stay recorded as done, and are never repeated. A durable call inside such a transaction is therefore refused.
 
-In this module, the *caller* is the current thread or asyncio task. The checks return the description of an offending
+In this module, `caller` is the current thread or asyncio task. The checks return the description of an offending
 transaction, for an error message, or None.
 
 SQLAlchemy has no notion of a current transaction, so this module listens to its events to learn which sessions and

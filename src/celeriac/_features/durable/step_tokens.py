@@ -1,21 +1,20 @@
 """Deciding when a durable step may start under its rate limits.
 
-A *token* is the permission for one start under a rate limit. A cluster-wide limit is stored as a *bucket*, which has the
-time of the next token and a queue of those that wait for one (`_core/limits/buckets.py`, imported here as `rules`).
-Nodes ask for tokens on behalf of tasks, and the steps of durable tasks ask for their own. A step that is refused is
-told when to ask again, and its task is usually suspended until then.
+The bucket of a cluster-wide rate limit has the time of the next token and a queue of those that wait for one
+(`_core/limits/buckets.py`, imported here as `rules`). Nodes ask for tokens on behalf of tasks, and the steps of durable
+tasks ask for their own. A step that is refused is told when to ask again, and its task is usually suspended until then.
 
-Under a limit with a `cost`, a start is *charged* that many tokens: at one token a second, a cost of 10 puts the next token
-10 seconds later. A running task or step can move the next token in two ways (`_client/named_limits.py`):
+Under a limit with a `cost`, a start is charged that many tokens: at one token a second, a cost of 10 puts the next
+token 10 seconds later. A running task or step can move the next token in two ways (`_client/named_limits.py`):
 
-- A *correction* replaces its charge with the true cost. A true cost of 4 instead of 10 is a *refund*, and brings the
-  next token up to 6 seconds forward. A higher cost postpones the token.
-- A *cooldown* allows no start for a time, for example because a provider has answered with ``Retry-After``.
+- A correction replaces its charge with the true cost. A true cost of 4 instead of 10 is a refund, and brings the next
+  token up to 6 seconds forward. A higher cost postpones the token.
+- A cooldown allows no start for a time, for example because a provider has answered with ``Retry-After``.
 
 These rules apply:
 
-- A step is charged only when its token is due, as a task is. A waiting step has no token yet, so a cooldown or a correction
-  also affects the steps that are already waiting.
+- A step is charged only when its token is due, as a task is. A waiting step has no token yet, so a cooldown or a
+  correction also affects the steps that are already waiting.
 - A step joins the same queue as the nodes. Otherwise the nodes would always take a free token before it.
 - A step does not give way to other steps that are ahead of it, because they are suspended and may come back late. Among
   steps, the queue only spreads the times at which they ask again.
@@ -23,8 +22,7 @@ These rules apply:
   ahead of it, so that one lane cannot take all tokens.
 
 Steps use the same types as nodes, so two fields have another meaning for them. `node` in `Asker` and `Waiter`
-identifies the step, by a digest of its task's id. `line`, there and in `BucketRecord`, is a digest of its *fair lane*,
-which is the group of calls, such as those of one customer, that takes turns with other groups.
+identifies the step, by a digest of its task's id. `line`, there and in `BucketRecord`, is a digest of its fair lane.
 """
 
 from __future__ import annotations

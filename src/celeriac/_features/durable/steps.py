@@ -1,12 +1,11 @@
 """The durable calls that run the user's code: steps and loops.
 
-A *step* calls a function and records its value in the task's journal, so that later runs do not call it again. A *loop*
-runs a generator, which yields a *cursor* after each item. The cursor is saved, and a later run continues from it.
+A step calls a function and records its value in the task's journal, so that later runs do not call it again. A loop
+runs a generator, which yields a cursor after each item. The cursor is saved, and a later run continues from it.
 
 `DurableCall` calls `_advance` until the call has an outcome. Each time, that checks for a revocation, waits for a
-pending retry and for the step's rate limits, and makes one *attempt*. A wait usually *suspends* the task, which ends
-the run: `suspend`, `stop`, `_wait_for_retry`, `refuse` and `fail` never return. A run is *lost* if its process has
-died, and a *branch* is a thread or an asyncio task of the run that makes durable calls.
+pending retry and for the step's rate limits, and makes one attempt. A wait usually suspends the task, which ends the
+run: `suspend`, `stop`, `_wait_for_retry`, `refuse` and `fail` never return. A run is *lost* if its process has died.
 
 `self.run` is the `DurableRun`, and `self.run.run` is the ordinary `Run` that every task has.
 """

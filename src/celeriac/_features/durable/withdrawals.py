@@ -2,7 +2,7 @@
 
 A reader discards the values of an attempt when it meets a value of the next one (`celeriac._features.output.rules`).
 That is not enough if the next attempt emits nothing, or if there is none because the step was dropped. A run therefore
-also writes a *withdrawal* to its streams in those cases. It is buffered like a value, so it is stored before the next
+also writes a withdrawal to its streams in those cases. It is buffered like a value, so it is stored before the next
 write to the journal. The journal knows the task's streams, so a task without any makes no request.
 """
 

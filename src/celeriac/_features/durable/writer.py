@@ -1,10 +1,9 @@
 """One run's view of its journal: the stored state plus the changes that are not written yet.
 
-The *journal* is the record of a durable task's progress in the state store. It has the final record of each step or
-wait that has ended, and the progress of each *open* one. A run queues its changes here until it calls `save`.
+A run queues its changes to the journal here until it calls `save`.
 
-The message may be delivered again while this run is still alive. Each run therefore writes a random *token* into the
-journal when it begins, and a run that finds another token there has been *taken over*, and must stop.
+The message may be delivered again while this run is still alive. A run that finds another lock token than its own in
+the journal has been *taken over*, and must stop.
 """
 
 from __future__ import annotations

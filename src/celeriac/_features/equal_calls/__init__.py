@@ -4,34 +4,41 @@ A user clicks a button twice, or saves a document ten times in a minute, and eac
 With ``unique_for=60``, the first of the equal calls within a minute runs, and the others get its outcome. With
 ``unique_until="finished"`` as well, that ends as soon as the run has a final state.
 
-With ``debounce=5``, a call waits for five seconds, and an equal call within that time *supersedes* it, so that only the
-last one runs. Debounced calls that follow each other so closely form a *burst*, which lasts at most `debounce_max`.
-In a backlog, a call also gives way to a later burst, if a run of its key has started since it was sent.
+With ``debounce=5``, a call waits for five seconds, and an equal call within that time supersedes it, so that only the
+last one runs. Debounced calls that follow each other so closely form a *burst*, which lasts at most `debounce_max`. In
+a backlog, a call also gives way to a later burst, if a run of its key has started since it was sent.
 
-Calls are *equal* if they have the same *key*. It consists of the task's name and a digest of the arguments, or of those
+Calls are *equal* if they have the same key. It consists of the task's name and a digest of the arguments, or of those
 that `unique_by` or `debounce_by` names.
 
-Every call is published, and a child decides before each run. The call that starts is the *leader*, and it
-leaves its outcome in the state store. An equal call returns to its queue with a delay until that outcome is there. It
-then ends with the same outcome under its own id, and its callbacks and its workflow go on. A leader counts only while
-its record exists, so if it is lost, revoked, deleted or forgotten, the next call runs.
+Every call is published, and a child decides before each run. The call that starts is the *leader*, and it leaves its
+outcome in the state store. An equal call returns to its queue with a delay until that outcome is there. It then ends
+with the same outcome under its own id, and its callbacks and its workflow go on. A leader counts only while its record
+exists, so if it is lost, revoked, deleted or forgotten, the next call runs.
 
 A superseded call on which no callback or workflow depends needs no outcome, so the child revokes it instead. If
 something depends on the later call, that may be cancelled with its workflow, so the child waits for the end of its run.
 
 A leader that replaces itself (`Task.replace`) ends when its replacement does. So does a periodic run with
-``overlap="skip"``. Such a replacement is *watched*: it has a record in the state store, by which the waiting calls
-learn of its end (`replacements.py`).
+``overlap="skip"``. Such a replacement is watched: it has a record in the state store, by which the waiting calls learn
+of its end (`replacements.py`).
 
 A sender takes a *shortcut* if nothing depends on the call and it is published at once. That is, the call has no given id,
 callback or workflow, is no retry, and is not sent in a transaction or in ``app.batch()``. A unique call is then not
 published if an equal one was, and its sender gets the result of that one (ADR 91). A debounced call is published with its
 delay and then entered in its burst, which a worker otherwise does when it first sees the call (ADR 94).
 
+Terms
+----- Besides those above:
+
+- The *key history* (`KeyHistory`) has the latest leaders and bursts of one key.
+- The *send stamp* (`SendStamp`) of a message says when and how the call was sent. Its `token` tells the call from
+  others with the same id.
+- The *logical time* in a stamp, if there is one, replaces the time of sending in the order of calls.
+
 Stored keys
------------
-All keys are in the state store. ``KEY`` stands for ``unique:TASK:DIGEST`` or ``debounce:TASK:DIGEST``, and *the period*
-for `unique_for` or `debounce_max`. Workers write these keys:
+----------- All keys are in the state store. ``KEY`` stands for ``unique:TASK:DIGEST`` or ``debounce:TASK:DIGEST``, and
+"the period" for `unique_for` or `debounce_max`. Workers write these keys:
 
 | Key | Value | Lifetime |
 |---|---|---|
@@ -59,7 +66,7 @@ Messages carry three properties. The feature has no SQL table of its own.
 
 | Mark | Meaning |
 |---|---|
-| ``celeriac_call`` | The *stamp*, a `SendStamp`, which says when and how the call was sent. |
+| ``celeriac_call`` | The send stamp. |
 | ``celeriac_waiting`` | The message will only be compared with others, so it takes no token or permit under the task's limits. |
 | ``celeriac_watched`` | The message is part of a watched replacement, so a child records even its expiry. |
 
@@ -77,34 +84,19 @@ Read `rules.py` first, and then `gate.py`.
 - `search.py` looks in the broker for the messages of a replacement or a retry that has been silent.
 - `superseded.py` finds the call that has superseded another, for operators.
 
-Outside this folder
--------------------
-- `_client/options.py` declares the options. `_client/limits.py` checks them and makes the `Uniqueness` or `Debounce` of
-  `_core/model/calls/policy.py`. `schedules/entries.py` refuses a debounced periodic task with a fixed id.
+Related code that does not import the feature
+--------------------------------------------- Most code that knows equal calls imports this package,
+`_core/model/marks/equal_calls.py` or `_core/model/marks/replacements.py`, or uses the `Uniqueness` or `Debounce` of a
+task's policy. This does not:
+
 - `_core/limits/keys.py` computes the digest of the arguments, with the secret from `_client/key_secret.py`.
-- `_core/model/marks/equal_calls.py` and `_core/model/marks/replacements.py` define the properties, and `_client/calls.py` adds them.
-- `canvas/replace.py` names a watched call in the scope of its replacement (`_core/model/marks/cancel_scope.py`).
-  `beat/store_scheduler.py` and `worker/child/ticks.py` ask whether that has ended.
-- `app/sending.py` decides whether a call takes the shortcut. `web/gateway.py` and `operations/gateway/idempotency.py` leave out
-  the id that they would give a call where that would prevent it.
-- `_client/own_message.py` has the task sent instead of called when it is part of a map or is an error callback, and
-  `_client/retry.py` refuses to send its retry to another broker.
-- `app/task_internals.py` creates the interceptor, and `worker/node/permits.py` requires a state store at the start.
-- `_core/engine/arrivals.py` lets a message with ``celeriac_waiting`` pass the limits. With `_core/engine/settle.py`, it
-  leaves the final state of a unique call to a child, which has to update the leader's record.
-- `_core/engine/running.py` gives such a message its turn under the limits once a child has found that it is to run. If
-  it has to wait in a lane for a rate limit, `_core/engine/admission.py` leaves the property on it, so that it is compared
-  again.
+- `schedules/entries.py` refuses a debounced periodic task with a fixed id, and `_client/retry.py` refuses to send a
+  retry to another broker.
+- `beat/store_scheduler.py` and `worker/child/ticks.py` ask whether a watched replacement has ended.
+- `web/gateway.py` leaves out the id that it would give a call where that would prevent the shortcut.
+- `_core/engine/admission.py` leaves ``celeriac_waiting`` on a message that has to wait in a lane for a rate limit, so
+  that it is compared again.
 - `_core/execution/body.py` notes a final state before the hooks, whose calls are then stamped as following that run.
-- `_core/model/runs/run.py` and `worker/child/outcome.py` keep the result of a unique task longer by its period, because
-  equal calls read it.
-- `result/in_tasks.py` refuses a unique task's wait for its own result, and `result/diagnosis.py` explains why a call
-  waits or was superseded. `AsyncResult.forget` frees the key through `_features/results.py`.
-- `operations/waiting/ending.py` and `operations/tasks/details.py` free the keys of deleted and revoked calls. `operations/waiting/queues.py`
-  records a purge, and `operations/waiting/actions.py` a move to another queue.
-- `operations/failed/actions.py` does not retry a failed call that was superseded. `operations/deployment/hand_back.py` drops such
-  calls, and recognizes the calls that wait for a leader, which Celery would run.
 - `worker/observers/base.py` reports a call that a child has found superseded as revoked.
-- `testing/sandbox.py` does not count the copies of a delayed call as further calls.
 - `cli/hand_back.py` and `console/static/pages/task.js` have the texts that operators see for these cases.
 """

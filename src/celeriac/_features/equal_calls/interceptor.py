@@ -1,9 +1,8 @@
 """The worker's part in equal calls: it asks the gate whether a call runs, and shares the outcome of one that did.
 
-Calls of a unique or debounced task are *equal* if they have the same arguments, and only one of them runs. The *gate*
-(`gate.py`) decides which, and keeps the progress of that call, the *leader*, in the state store. A call that does not
-run takes the outcome of the leader. Its workflow goes on with that outcome, but neither its body nor its hooks are
-called. A debounced call whose outcome nothing needs is instead *superseded*, that is, revoked in favor of a later one.
+The gate (`gate.py`) decides which of the equal calls runs, and keeps the progress of that leader in the state store. A
+call that does not run takes the outcome of the leader. Its workflow goes on with that outcome, but neither its body nor
+its hooks are called. A debounced call whose outcome nothing needs is instead revoked as superseded.
 
 A call that has to wait for the decision returns to its queue with a delay. It may then get `WAITING_PROPERTY`, with
 which the node lets it pass the task's rate and concurrency limits, because it will only be compared again.
@@ -79,8 +78,8 @@ class EqualCallInterceptor(RunInterceptor):
             skips_limits = builder.policy.limits is not None and not message.ordered
             return _requeue(message, builder, decision, is_waiting=skips_limits or builder.policy.debounce is not None)
         if WAITING_PROPERTY in builder.fields.properties:
-            # The call is to run, but its message has skipped the task's limits. A copy without the property is
-            # subject to them. The node publishes that copy only if it cannot keep the message.
+            # The call is to run, but its message has skipped the task's limits. A copy without the property is subject
+            # to them. The node publishes that copy only if it cannot keep the message.
             return _requeue(message, builder, Postponed(0.0), is_waiting=False)
         return None
 
@@ -142,8 +141,8 @@ def _has_expired(message: Message, builder: OutcomeBuilder) -> bool:
 def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *, is_waiting: bool) -> JobResult:
     """Return a message to its queue with a delay, and with `WAITING_PROPERTY` if `is_waiting`.
 
-    The message itself is requeued if possible. A copy is published in its place if it needs other properties, or if
-    the task is at-most-once, so that the message is already acknowledged.
+    The message itself is requeued if possible. A copy is published in its place if it needs other properties, or if the
+    task is at-most-once, so that the message is already acknowledged.
     """
     properties = dict(builder.fields.properties)
     properties.pop(WAITING_PROPERTY, None)

@@ -1,10 +1,9 @@
 """The worker's part in a watched replacement: it begins the record, shows that a task is running, and ends the record.
 
-A task can hand its work to other tasks with `Task.replace`. They are its *replacement*, and the last of them takes over
-its id. If the task is unique, debounced, or periodic without overlap, other calls have to wait until the replacement
-has ended. The replacement is then *watched*: it has a record in the state store, under the id of the replaced call
-(`replacements.py`). Each of its messages lists that id in `CancelScope.watched`. The list has several ids if a task of
-a watched replacement has begun another one.
+A task can hand its work to other tasks with `Task.replace`, and the last of them takes over its id. If other calls have
+to wait for that replacement, it has a record in the state store, under the id of the replaced call (`replacements.py`).
+Each of its messages lists that id in `CancelScope.watched`. The list has several ids if a task of a watched replacement
+has begun another one.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
 """Whether the tasks that have replaced a call have ended (ADR 91).
 
-A call that has replaced itself (`Task.replace`) goes on in other messages, its *replacement*. If its task is unique,
+A call that has replaced itself (`Task.replace`) goes on in other messages, its replacement. If its task is unique,
 debounced or periodic, equal calls or the next run of its schedule wait for those. Its result does not show their end:
-it may be ignored, and a deletion stores it while other tasks still run. Such a replacement is therefore *watched*. It
-has a record in the state store, and each of its messages names the call in a header (`CancelScope.watched`).
+it may be ignored, and a deletion stores it while other tasks still run. Such a replacement is therefore watched. It has
+a record in the state store, and each of its messages names the call in a header (`CancelScope.watched`).
 
 Every replacement leads to one last task, which has the id of the call, and a chord waits for all of its members even if
 one fails. So the worker that ends that task, or finds that it will never run, ends the record (`replacement_interceptor.py`).
 
 If a message is deleted, purged or lost, no worker gets that far. Running tasks therefore keep a second key alive,
-`ACTIVE_KEY`. A *reader* is whoever asks whether the replacement has ended. One that finds this key absent searches the
-broker, and ends the record if no message of the replacement is left.
+`ACTIVE_KEY`. A reader, who asks whether the replacement has ended and finds this key absent, searches the broker, and
+ends the record if no message of the replacement is left.
 """
 
 from __future__ import annotations

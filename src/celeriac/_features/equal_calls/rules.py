@@ -1,18 +1,13 @@
 """The rules by which a worker decides which of several equal calls runs (ADR 91).
 
-Calls are *equal* if they have the same *key*, which consists of the task's name and a digest of the arguments.
-Debounced calls that follow each other closely form a *burst*, whose last call runs and *supersedes* the others. If
-bursts come faster than their runs can start, a call also gives way to a later burst (`later_burst`).
+The functions here add a call to the history of its key, and find the leaders whose run can stand for it. For a unique
+task, those were sent within `unique_for` of the call. For a debounced task, they were sent later than the call, and
+have started late enough to see what its sender had written. If bursts come faster than their runs can start, a call
+also gives way to a later burst (`later_burst`).
 
-The `KeyHistory` of a key remembers the latest calls that have started, the *leaders*, and the latest bursts of debounced
-calls. The functions here add a call to that history, and find the leaders whose run can stand for it. For a unique task,
-those were sent within `unique_for` of the call. For a debounced task, they were sent later than the call, and have
-started late enough to see what its sender had written. Times are POSIX seconds.
-
-Each call has a *stamp* from its sender. The stamp's `token` identifies the call, since an id may be used again. Its
-`arrived_at` is when the call was first compared with others. Its *logical time*, if it has one, replaces the time of
-sending in the order of calls, so that a sender with a slow clock still puts its call after those that it has seen. A
-`Moment` is a pair of a time and an id that orders equal times.
+Calls are ordered by their stamps. With a logical time, a sender with a slow clock still puts its call after those that
+it has seen. A call's `arrived_at` is when it was first compared with others. A `Moment` is a pair of a time and an id
+that orders equal times. Times are POSIX seconds.
 """
 
 from __future__ import annotations

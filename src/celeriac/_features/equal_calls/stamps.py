@@ -1,14 +1,9 @@
 """The stamp that a sender gives to a unique or debounced call, and by which workers put equal calls in order.
 
-The *stamp* is a property of the message that says when and how the call was sent. Calls are *equal* if they have the
-same *key*, which consists of the task's name and a digest of the arguments. Debounced calls that follow each other
-closely form a *burst*, of which only the last call runs, once the burst is due. The state store has a *history* for
-each key, with its latest runs and bursts.
-
 Workers have to know which of two debounced calls is the later one, and whether a call with `unique_until` was made
-before or after a run has finished. The time of sending answers that only as well as the clocks agree. A sender therefore
-looks up the last such event of the call's key in the state store, and gives the call a *logical time*, which is its own
-time unless that would be before the event.
+before or after a run has finished. The time of sending answers that only as well as the clocks agree. A sender
+therefore looks up the last such event of the call's key in the state store, and gives the call a logical time, which is
+its own time unless that would be before the event.
 
 The first worker that sees a debounced call enters it in its burst, and returns it to the queue until the burst is due.
 The sender can do both itself, so that the call waits in its queue only once. It does so if the call is published at

@@ -1,13 +1,13 @@
 """The sender's shortcut for unique tasks, which publishes only the first of several equal calls.
 
-Calls are *equal* if they have the same *key* (`call_key`). Of the equal calls within the task's *period*, `unique_for`,
-only the first runs. The sender can drop the others itself, and return the id of the first. It does so only for a call
-that is published at once, has no given id, callback or workflow, and is no retry. Workers decide about all other calls
+Of the calls with the same key (`call_key`) within the task's period, `unique_for`, only the first runs. The sender can
+drop the others itself, and return the id of the first. It does so only for a call that is published at once, has no
+given id, callback or workflow, and is no retry. Workers decide about all other calls
 (`celeriac._features.equal_calls.gate`).
 
 Several senders may make the same call at once, and none of them may be given the id of a message that was never
-published. The first sender therefore locks the call's key in the state store, publishes, and only then marks the key
-as sent. The others wait for that mark. If the first sender dies, its lock expires and another one takes over.
+published. The first sender therefore locks the call's key in the state store, publishes, and only then marks the key as
+sent. The others wait for that mark. If the first sender dies, its lock expires and another one takes over.
 
 The first call may turn out never to run, and an equal call must then be sent again. A sender checks four more keys:
 
@@ -19,8 +19,8 @@ The first call may turn out never to run, and an equal call must then be sent ag
   worker may write it before the sender has written the others.
 - ``unique-expiry:ID`` has the time at which the call expires. In a backlog, that is long before a worker sees the call.
 
-With ``unique_until="finished"``, the name of the locked key also has the moment at which the last run has finished. Each
-end of a run thus gives the senders a new key, and no worker has to delete one that a sender may be about to write.
+With ``unique_until="finished"``, the name of the locked key also has the moment at which the last run has finished.
+Each end of a run thus gives the senders a new key, and no worker has to delete one that a sender may be about to write.
 """
 
 from __future__ import annotations

@@ -9,11 +9,19 @@ during an outage. A run therefore puts its values into a buffer, which a thread 
 on an event loop. The buffers are flushed before each write to the journal of a durable task and before the outcome of
 the run, so a reader that sees the final state has all the output that could be stored.
 
-Second, a task may run more than once, and a reader must not show the output of both attempts. Writers only append
-*pages*, each of which holds the values of one write, and they label every value with the attempt that has emitted it.
-Each reader derives the same *events* from the pages. An event has an *offset*, which is its number in the stream. It is
-a value, a *discard* that withdraws the values of work which is repeated or dropped, or a *gap* where values may be
-missing.
+Second, a task may run more than once, and a reader must not show the output of both attempts. Writers only append, and
+they label every value with the attempt that has emitted it. Each reader derives the same events from what is stored.
+
+Terms
+-----
+- A *stream page* holds the values of one write.
+- A *stream event* is a value, a *discard* that takes back the values of work which is repeated or dropped, or a *gap*
+  where values may be missing. Its offset is its number in the stream, from 1.
+- An *output scope* is work that is repeated as a whole, such as a task or a step of a durable task. Each execution of
+  it is an attempt, which is known by its `token`.
+- The *value origin* (`ValueOrigin`) names the scopes and attempts that have emitted a value.
+- A *section* of a page has consecutive values of one origin.
+- A *withdrawal* is a section without values, which makes readers discard those of its scope.
 
 Stored keys
 -----------
@@ -48,29 +56,14 @@ Read `rules.py` first, and then `run.py`. The modules are imported at their firs
 - `members.py` derives the progress of a task that waits for a group or a chord.
 - `lifetimes.py` computes how long output is kept.
 
-Outside this folder
--------------------
-- `_core/model/runs/streams.py` has the public `StreamEvent`, and `OutputControl`, the protocol of `Run.output`.
-- `_settings/defaults.py` declares `result_stream_bytes_max`.
-- `app/task.py` has `update_state`. `app/task_internals.py` creates the interceptor.
-- `_core/rules/options.py` keeps later messages from inheriting the mark of a retry.
-- `operations/failed/resume.py` withdraws the values of a failed task that an operator retries.
-- `_core/execution/body.py` finishes the output when the body has ended. `result/backend.py` does so before a task
-  stores a final state itself.
-- `result/async_result.py` has `stream` and `astream`. It opens a reader, and deletes the stream of a forgotten task,
-  through `_features/results.py`.
+Related code that does not import the feature
+--------------------------------------------- Most code that knows the output imports this package or
+`_core/model/runs/streams.py`, or uses `Run.output`. This does not:
+
 - `canvas/eager.py` and `result/eager.py` keep the pages of an eager run in memory.
-- `_features/durable/writer.py` flushes the output before it writes the journal, because a replay does not emit it
-  again. `_features/durable/run.py` says in which step a value is emitted (`OutputPosition` in `_core/model/marks/durable.py`),
-  and `_features/durable/output_lifetimes.py` renews the output of a waiting task.
-  `_features/durable/withdrawals.py` withdraws that of repeated and dropped steps.
 - `worker/child/execute.py` and `worker/child/outcome.py` keep the start of a run from losing the custom state of a
-  durable task.
-- `worker/child/outcome.py` records the chord that replaces a task, through `app/task_internals.py`.
-  `result/async_result.py`, `operations/tasks/results.py` and `operations/connections.py` read the progress of its members.
-- `_features/equal_calls/gate.py` copies a stream to the equal calls that share its task's outcome.
-- `operations/tasks/results.py` opens a reader for `web/streams.py`, which sends server-sent events, and for
-  `console/endpoints/output.py`, whose text `console/static/pages/task.js` shows.
+  durable task. The latter also records the chord that replaces a task, through `app/task_internals.py`.
+- `web/streams.py` and `console/endpoints/output.py` get a reader from `operations/tasks/results.py`.
 """
 
 from __future__ import annotations

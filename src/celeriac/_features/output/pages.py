@@ -1,18 +1,17 @@
 """Appending and reading the pages of an output stream.
 
-A *stream* is the sequence of values that are emitted for one task with `celeriac.emit`, and a *page* holds the values
-of one write. The state store has no lists, so each page is a key with a number, starting at 0. Several runs may write
-to one stream. Each takes the first free number with `add_if_absent`, so there are no holes, and a reader can stop at
-the first missing page.
+The state store has no lists, so each page is a key with a number, starting at 0. Several runs may write to one stream.
+Each takes the first free number with `add_if_absent`, so there are no holes, and a reader can stop at the first missing
+page.
 
-Pages are never changed. To take back the values of work that is repeated or dropped, a writer appends a *withdrawal*.
-It names that work by its *scope*, such as a task or one step of it, and readers then discard its values (`rules.py`).
+Pages are never changed. To take back the values of work that is repeated or dropped, a writer appends a withdrawal, and
+readers then discard them (`rules.py`).
 
 The keys of the pages do not contain the task's id, but a random name that ``stream:ID`` holds. That name expires before
 the pages do. If the id is used again later, its stream gets a new name, and no remaining page of the old one joins it.
 
 In an app that signs or encrypts, a page is sealed for its task and its number, so that it is refused anywhere else. A
-page that is refused appears as a *gap*, which tells readers that values are missing.
+page that is refused appears as a gap.
 """
 
 from __future__ import annotations

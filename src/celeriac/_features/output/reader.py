@@ -1,12 +1,8 @@
 """Reading the output stream of a task.
 
-The values that a task emits are stored in *pages*, from which a reader derives *events* (`rules.py`). An event is a
-value, a notice that earlier values no longer count, or a notice that values are missing. Its *offset* is its number in
-the stream, from 1.
-
-A reader polls the task's state and the next pages. A read that fails changes nothing, so a wait goes on polling during
-an outage, and then continues with the page that it has not seen yet. Like `AsyncResult.get`, it gives up on an outage that
-does not end.
+A reader polls the task's state and the next pages, and derives the events from those (`rules.py`). A read that fails
+changes nothing, so a wait goes on polling during an outage, and then continues with the page that it has not seen yet.
+Like `AsyncResult.get`, it gives up on an outage that does not end.
 """
 
 from __future__ import annotations

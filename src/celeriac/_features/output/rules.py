@@ -1,22 +1,17 @@
 """The pages of an output stream, and the events that a reader derives from them.
 
-A *stream* has the values that are emitted for one task with `celeriac.emit`, and a *page* holds those of one write. An
-*event* is a value, a ``discard`` of earlier values, or a ``gap`` where values are missing. Its *offset* is its number
-in the stream, from 1.
-
 Code that emits values may run more than once, and its writer cannot always know that, for example after a crash. So
-writers only append, and label each value with its *scope* and its *attempt*. A scope is a part of the work that is
-repeated as a whole, such as a task or a step of a durable task, and an attempt is one execution of it. Attempts are
-told apart by a *token*. The body of a durable task is an exception: it starts from its first line in every run (a
-*replay*), and usually emits the same values again. Its values have no token, and are compared by their *position*.
+writers only append, and label each value with its scope and the token of its attempt. The body of a durable task is an
+exception: it starts from its first line in every replay, and usually emits the same values again. Its values have no
+token, and are compared by their position.
 
 When a reader meets a new attempt of a scope, it produces a ``discard`` event for the values of the earlier attempt, and
 ignores any that arrive from it later. Every reader goes through the same pages from the first on, so all of them derive
 the same events with the same offsets.
 
 Work that is repeated may emit nothing, and work that is dropped is not repeated at all. Its values are discarded by a
-*withdrawal*, which is a section without values. With a token, a withdrawal begins a new attempt, as a value would.
-Without one, it only discards what the scope has from its position on.
+withdrawal. With a token, a withdrawal begins a new attempt, as a value would. Without one, it only discards what the
+scope has from its position on.
 """
 
 from __future__ import annotations

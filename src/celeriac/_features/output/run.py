@@ -2,14 +2,10 @@
 
 A run gets a `RunOutput` when it first emits a value or reports a state. That object has a writer for each stream that
 the run emits to, and one for custom states, and makes sure that they are flushed before the outcome. It also gives each
-value its *origin*, by which a reader recognizes repeated output (`celeriac._features.output.rules`).
+value its origin, by which a reader recognizes repeated output (`celeriac._features.output.rules`).
 
-An origin consists of scopes and attempts. A *scope* is work that is repeated as a whole, such as a task or a step of a
-durable task. An *attempt* is one execution of it, and is known by a *token*. When a reader meets a new attempt, it
-discards the values of the earlier one. A *withdrawal* makes it discard them although no new value follows.
-
-A task may also emit to the stream of another task. That is often its *caller*, a durable task that has sent it with
-`durable.call` and waits for it. Each task or workflow that such a call sends is a *member* of the call.
+A task may also emit to the stream of another task. That is often its caller, a durable task that has sent it as a
+member of a `durable.call` and waits for it.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The implementation of `Task.update_state`, which stores the custom state of a task.
 
 A state is usually written at once. On an event loop it is buffered instead, unless it is a final state or the result
-store is a class of the user. A durable task starts its body from the first line in every run, and during this *replay*
-it skips the states that an earlier run has reported. A task may also report a state for another task, by its id.
-*Progress*, which is any state that is not final, never replaces that other task's final state.
+store is a class of the user. A durable task skips, during its replay, the states that an earlier run has reported. A
+task may also report a state for another task, by its id. A state that is not final never replaces that other task's
+final state.
 
 These rules do not apply outside a run, or to a task of the compatibility package that Celery could run too. There the
 state is stored at once and unconditionally, as Celery does it.

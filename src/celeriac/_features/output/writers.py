@@ -1,11 +1,4 @@
-"""The buffers through which a run stores its custom states and its streams, in order and without waiting.
-
-A *custom state* is what a task reports with `Task.update_state`. A *stream* has the values that are emitted for one
-task with `celeriac.emit`. It is stored in *pages*, each with the values of one write. Within a page, a *section* has
-consecutive values of one *origin*, which names the work that has emitted them. A section without values is a
-*withdrawal*, which makes readers discard the values of that work. A page with a *gap* tells readers that values are
-missing (`rules.py`).
-"""
+"""The buffers through which a run stores its custom states and its streams, in order and without waiting."""
 
 from __future__ import annotations
 
@@ -269,8 +262,8 @@ class StreamWriter(BufferedWriter):
     def _keep_stream(self) -> None:
         """Keep the earlier pages of the stream from expiring. It makes requests at the first write, and rarely after.
 
-        A durable task renews its stream itself, but only if `has_stream` is set in its *journal*, the record of its
-        progress in the state store. For the stream of such a task, this method sets that flag.
+        A durable task renews its stream itself, but only if `has_stream` is set in its journal. For the stream of such
+        a task, this method sets that flag.
         """
         if time.monotonic() < self._renews_at or not isinstance(self._pages, StoredPages):
             return

@@ -1,10 +1,9 @@
 """Sending an event to a durable task.
 
-An *event* is a named value for one task, which reads it with `durable.wait_for`. It is added to the *mailbox*, the list
-of unread events in the task's journal in the state store. It stays there until a wait reads it, so it may arrive before
-the task waits for it. If the task is already waiting for it, the sender also publishes a *wakeup*, a message that runs
-the task again. An event that is sent in a database transaction must take effect only if that commits. It is therefore
-sent as a message for the built-in task ``celery.notify``, and a worker adds it.
+An event is added to the mailbox in the task's journal. It stays there until `durable.wait_for` reads it, so it may
+arrive before the task waits for it. If the task is already waiting for it, the sender also publishes a wakeup. An event
+that is sent in a database transaction must take effect only if that commits. It is therefore sent as a message for the
+built-in task ``celery.notify``, and a worker adds it.
 
 That message may wait behind a backlog, or for a worker, until the deadline of the wait has passed. Its row in the broker
 is the proof that the event was committed, so a wait looks for such *undelivered* events before it times out. The ids of
@@ -41,10 +40,10 @@ from celeriac._features.durable.rules import Event, Journal
 from celeriac._settings.serializers import accepted_content, sealing_of
 
 _PURPOSE = ("event",)
-"""The label for which an event is sealed, that is, signed or encrypted if the app does that.
+"""The purpose for which an event is sealed, if the app signs or encrypts.
 
-A label keeps sealed data from being used elsewhere. One is enough for all events, because the data names the recipient.
-The event is sealed by itself, so the message that carries it need not be encrypted.
+A purpose keeps sealed data from being used elsewhere. One is enough for all events, because the data names the
+recipient. The event is sealed by itself, so the message that carries it need not be encrypted.
 """
 _SERIAL_END = 10**12
 """The id of an event's message ends in a random number below this."""

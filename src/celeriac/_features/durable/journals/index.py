@@ -1,20 +1,19 @@
 """The index through which operators list the unfinished durable tasks.
 
-Each durable task has a *journal* with its progress, but a key-value store cannot list its journals. The tasks are
-therefore also entered in the sorted keys of the state store, by their start time. A task is added before each
-*suspension* is written, which is when it ends a run in order to wait, and removed after it has ended. The index may
+A key-value store cannot list its journals. The tasks are therefore also entered in the sorted keys of the state store,
+by their start time. A task is added before each suspension is written, and removed after it has ended. The index may
 therefore have entries of tasks that have ended, which a listing removes, but it never misses a suspended task. A task
 that never waits causes no write here, and is not listed.
 
-A task *runs in the name of* another call if the revocation of that call also revokes the task, as that of a workflow
-revokes its steps. This module calls those calls the task's *owners* (`Journal.revoked_with`; `Journal.ancestor` is
-unrelated). The task has a further entry under each owner. A revocation finds the task there and wakes it, because the
-delayed message that would otherwise run it again may not be due for hours.
+A task runs in the name of its ancestors (`Journal.revoked_with`): their revocation also revokes the task, as that of a
+workflow revokes its steps. The task has a further entry under each ancestor. A revocation finds the task there and
+wakes it, because its timer may not be due for hours.
 
 The two kinds of key are these, and the value of both is the task's id and name:
 
 - A *task key* is ``j``, 8 bytes of the start time, and a digest of 12 bytes of the id and the name (`index_key`).
-- An *owned key* is ``k``, a digest of 12 bytes of the owning call's id (`_ancestor_prefix`), and then the whole task key.
+- A *descendant key* is ``k``, a digest of 12 bytes of the ancestor's id (`_ancestor_prefix`), and then the whole task
+  key.
 """
 
 from __future__ import annotations
@@ -180,8 +179,8 @@ def _scan_prefixes(index: SortedStore, prefixes: Sequence[bytes]) -> Iterator[li
     start = prefixes[0]
 
     while True:
-        # In a descendant key, the prefix is followed by a task key, which sorts below `_INDEX_END`. This bound therefore
-        # lies just above the keys of the last prefix.
+        # In a descendant key, the prefix is followed by a task key, which sorts below `_INDEX_END`. This bound
+        # therefore lies just above the keys of the last prefix.
         keys = index.scan_sorted((start, prefixes[-1] + _INDEX_END), _KEYS_PER_SCAN)
         if found := [key for key in keys if key[:size] in wanted]:
             yield found

@@ -1,12 +1,9 @@
 """Finding out what the messages in a queue mean for their durable tasks, without running them.
 
-A durable task that waits ends its run, and goes on with a later message, a *continuation*. That is either the *timer*,
-which is sent with a delay, or a *wakeup*, which is sent when the wait ends early. The task's *journal* in the state
-store says which message may run it, and `rules.admit` gives the verdict for one message, its *admission*.
-
-A wait that ends early, for example because its event has arrived, leaves its timer in the queue until that is due. Such
-a timer is *spent*, and a worker will discard it. Operators should not see it as a waiting task, and deleting it must
-not end the task. This module compares messages with their journals by the same rules as a worker, and writes nothing.
+A wait that ends early, for example because its event has arrived, leaves its timer in the queue until that is due. A
+worker will discard such a spent timer. Operators should not see it as a waiting task, and deleting it must not end the
+task. This module compares messages with their journals by the same rules as a worker (`rules.admit`), and writes
+nothing.
 """
 
 from __future__ import annotations
@@ -76,7 +73,8 @@ class DurableMessages:
             admission, stored = self._admit(message)
             if stored is None or admission not in _CARRYING or stored in journals:
                 continue
-            # A journal has a current message from the task's first run on, and is over once the body can never run again.
+            # A journal has a current message from the task's first run on, and is over once the body can never run
+            # again.
             if stored.journal.current_message is not None and not stored.journal.is_over:
                 journals.append(stored)
         return journals
