@@ -28,12 +28,12 @@ from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._features.durable.branches import ShieldedBlock
 from celeriac._features.durable.calls import current_step, idempotency_key, is_changed, is_done
-from celeriac._features.durable.children import TaskCall
 from celeriac._features.durable.drivers import BLOCKING, ON_LOOP, Driver, run_blocking
 from celeriac._features.durable.options import Step
 from celeriac._features.durable.rules import check_name
 from celeriac._features.durable.run import DurableRun, refuse
 from celeriac._features.durable.steps import LoopCall, StepCall
+from celeriac._features.durable.task_calls import TaskCall
 from celeriac._features.durable.waits import EventCall, SleepCall, When
 from celeriac._features.durable.writer import describe
 from celeriac.canvas import Signature

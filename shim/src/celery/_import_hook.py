@@ -1,7 +1,7 @@
 """The import hook, and the ``__getattr__`` that it gives to this package's modules and classes.
 
-This package does not provide every name of Celery. A *rule* in `celery._refused` lists some missing names, the modules
-or classes that lack them, and advice on what to use instead. When a program imports or reads such a name, the code here
+This package does not provide every name of Celery. A rule in `celery._refused` lists some missing names, the modules or
+classes that lack them, and advice on what to use instead. When a program imports or reads such a name, the code here
 adds the advice to the error. It also supplies the names of `celery._defined` and `celery._imported`, which the modules
 do not define themselves.
 
@@ -82,8 +82,8 @@ def _module_getattr(module: ModuleType, own: Any, own_exports: Sequence[str] | N
 
     1. `own`, which is the ``__getattr__`` that the module defines itself, or None.
     2. The submodule with that name.
-    3. The name's *home*. If Celery's version of the module imports the name, the home is where it imports it from, such
-       as ``datetime:timedelta`` for ``celery.schedules.timedelta``.
+    3. The name's home (`celery._imported`), if Celery's version of the module imports the name, such as
+       ``datetime:timedelta`` for ``celery.schedules.timedelta``.
     4. The constants, aliases and placeholders in `celery._defined`.
 
     `own_exports` is the ``__all__`` that the module defines itself, or None.

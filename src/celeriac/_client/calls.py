@@ -36,7 +36,7 @@ from celeriac._client.embedded_calls import passed_argument, with_models
 from celeriac._client.encrypted_calls import embeds_encrypted, is_encrypted_run
 from celeriac._client.errbacks import check_errbacks
 from celeriac._client.hidden import with_hidden
-from celeriac._client.lanes import scheduled_as_served, with_lane
+from celeriac._client.lanes import with_lane
 from celeriac._client.maps import map_options, routed_as
 from celeriac._client.options import publish_retries_for_call, resolve_options_by_name
 from celeriac._client.other_brokers import BROKER_CHOICES, producer_for
@@ -44,6 +44,7 @@ from celeriac._client.overrides import keeping_own_headers, with_lineage, with_s
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.resolved import ResolvedOptions
 from celeriac._client.retry_policy import PublishRetries
+from celeriac._client.served_tasks import scheduled_as_served
 from celeriac._client.signals import before_publish, has_publish_receivers
 from celeriac._core.model.advice.tolerance import warn_no_effect
 from celeriac._core.model.calls.call import Call

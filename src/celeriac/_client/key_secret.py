@@ -1,8 +1,7 @@
 """The secret with which the digests of lane, limit and unique keys are keyed (`_core/limits/keys.py`).
 
 Stores do not hold the key of a call, for example the tenant ``acme``, but only its digest. In an app that encrypts, a
-secret goes into the hash too. These keys are unrelated to the encryption keys, which the parameters `key` and `keys`
-below stand for.
+secret goes into the hash too.
 
 The secret must stay the same during a *rotation*, in which a new key is added to `encryption_keys` and the old one is
 later removed. Otherwise the digests would change, and one tenant would have two lanes. So the secret is derived from
@@ -78,41 +77,45 @@ def _make_reader(conf: Settings) -> Callable[[], bytes]:
 
 def _read_secret(conf: Settings) -> bytes:
     key_ring_names(conf)  # checks the keys
-    keys = conf["encryption_keys"]
+    encryption_keys = conf["encryption_keys"]
 
     shields.mine.enter()  # a time limit must not interrupt the store's connection
     try:
-        return _shared_secret(cast("AppLike", conf.owner)._celeriac.state_store.open("the digests of keys"), keys)
+        return _shared_secret(
+            cast("AppLike", conf.owner)._celeriac.state_store.open("the digests of keys"), encryption_keys
+        )
     except BackendUnavailable as exc:
         raise BrokerUnavailable(f"cannot read the secret for the digests of keys: {exc}") from exc
     except ImproperlyConfigured as exc:
         # A subclass means that the settings name a store that cannot be used. The class itself means there is none.
         if type(exc) is not ImproperlyConfigured:
             raise
-        return _derived_from(keys[0])  # without a state store, no digest is kept that a rotation could split
+        return _derived_from(encryption_keys[0])  # without a state store, no digest is kept that a rotation could split
     finally:
         shields.mine.leave()
 
 
-def _shared_secret(store: AtomicKvStore, keys: Sequence[str | bytes]) -> bytes:
+def _shared_secret(store: AtomicKvStore, encryption_keys: Sequence[str | bytes]) -> bytes:
     """Return the secret that one of the keys decrypts, or else a new one. Store a copy for each key that has none."""
     # By the name of its copy in the store, the cipher of each key. The name has a hash of the key.
     ciphers = {
-        _COPY_KEY + _derived_from(key, purpose=b"celeriac name").hex(): EncryptedSerializer([key]) for key in keys
+        _COPY_KEY + _derived_from(key, purpose=b"celeriac name").hex(): EncryptedSerializer([key])
+        for key in encryption_keys
     }
     readable: dict[str, bytes] = {}
     for name, copy in zip(ciphers, store.get_many(list(ciphers)), strict=True):
         with suppress(DecodeError):  # a copy that cannot be decrypted is written again below
             if copy is not None:
                 readable[name] = bytes.fromhex(ciphers[name].loads(copy))
-    secret = next(iter(readable.values()), _derived_from(keys[0]))
+    secret = next(iter(readable.values()), _derived_from(encryption_keys[0]))
     for name in ciphers.keys() - readable.keys():
         store.set(name, ciphers[name].dumps(secret.hex()), None)
     return secret
 
 
-def _derived_from(key: str | bytes, purpose: bytes = b"celeriac digests") -> bytes:
+def _derived_from(encryption_key: str | bytes, purpose: bytes = b"celeriac digests") -> bytes:
     """Return a hash of a key, so that someone who has the result still cannot decrypt with it."""
     from hashlib import blake2b  # few programs encrypt
 
-    return blake2b(key.encode() if isinstance(key, str) else key, digest_size=32, person=purpose).digest()
+    encoded = encryption_key.encode() if isinstance(encryption_key, str) else encryption_key
+    return blake2b(encoded, digest_size=32, person=purpose).digest()

@@ -1,19 +1,32 @@
 """The lane of a call: from the task's `fair_by`, `ordered_by` or `limit_by`, or the call's `fair_key` or `order_key`.
 
-A *lane* is the part of a queue that holds the calls of one key, such as one tenant. Its name begins with its kind, and
-ends with a hash of the key, the *digest*, as in ``fair:tenant:ded3b73d...``. An empty name means no lane.
+Fair lanes (`FAIR`) take turns. The calls of an ordered lane (`ORDER`) run one at a time, in the order of sending. A
+limit lane holds the calls that have the same keys under their task's limits. The name of a lane begins with its kind,
+and ends with the digest of the key, as in ``fair:tenant:ded3b73d...``. An empty name means no lane.
 
-- Fair lanes (`FAIR`) take turns.
-- The calls of an ordered lane (`ORDER`) run one at a time, in the order of sending.
-- A limit lane holds the calls that have the same keys under their task's limits.
+For a new call, and for a retry, the first case that applies decides:
+
+| Case | Lane | Reason |
+|---|---|---|
+| New, durable and ordered | Refused | Later calls would overtake it at each suspension. |
+| New, and its option and its arguments give two keys | Refused | The calls of one key would be in two lanes. |
+| New and ordered, on a broker without order | Refused | The order would be lost unnoticed. |
+| New, with a fair or ordered key | That of the key | |
+| New, with limits by key | That of its limits | A key at its limit must not hold up the others. |
+| Any other new call | None | |
+| Retry from a kept lane | The sender's, then as below | Only the node knows whether it still has its permits. |
+| Ordered retry | The same | Later calls must wait for it, whatever its arguments are now. |
+| Retry of a task with `fair_by` or `ordered_by` | That of its arguments | They may have changed. |
+| Retry of a call with `fair_key` | The same | The option is not in the message. |
+| Any other retry | That of its limits, or the same | Its arguments may have changed. |
 
 In an app that encrypts, a secret goes into the digests (`celeriac._client.key_secret`). Reading that secret may need
-the state store, so computing a lane can raise BrokerUnavailable.
+the state store, so computing the lane of a new call can raise BrokerUnavailable. A retry stays in its lane instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -31,10 +44,9 @@ from celeriac._core.limits.definitions import (
     limit_keys,
 )
 from celeriac._core.limits.lanes import FAIR, LANE_HEADER, ORDER, is_kept_lane, keyed_lane, lane_of, limit_lane
-from celeriac._core.model.calls.call import Call, RequestFields
+from celeriac._core.model.calls.call import Call
 from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import BrokerUnavailable
-from celeriac._core.model.marks.internal_tasks import ServedTask, served_in
 from celeriac._core.rules.options import check_lane_options, require_lanes
 
 _CLOCK_SKEW = timedelta(seconds=1)
@@ -84,19 +96,12 @@ def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str
     if is_sent:
         require_lanes(producer_for(app, options).facts(), call.task, is_ordered=lane.startswith(ORDER))
 
-    return _in_lane(call, lane)
+    return in_lane(call, lane)
 
 
 def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
-    """Return the retry of a message from `lane`, in the lane that the retry belongs to.
-
-    - An ordered call stays in its lane, whatever its arguments are now.
-    - A task that declares a key gets the lane of its present arguments.
-    - A call that was sent with `fair_key` stays in its lane.
-    - Any other call gets the lane of its limits, or else stays where it was.
-    """
-    # A *kept lane* is for durable tasks that already hold their permits under a concurrency limit, and so must not wait
-    # for it again. Only the node moves a message there. The header still has the lane that the sender chose.
+    """Return the retry of a message from `lane`, in the lane that the retry belongs to."""
+    # A kept lane is for durable tasks that already hold their permits, and so must not wait for them again.
     if is_kept_lane(lane):
         lane = str(call.headers.get(LANE_HEADER, ""))
     call = _with_limit_lane(policy, call)
@@ -110,39 +115,15 @@ def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
         # This ordered retry expires before it is due, so it will never run. The later calls of its lane wait for it, so
         # it is made due just after its expiry, when a worker can discard it.
         call = replace(call, eta=call.expires + _CLOCK_SKEW)
-    return _in_lane(call, lane) if lane else call
+    return in_lane(call, lane) if lane else call
 
 
-def as_served(policy: TaskPolicy, fields: RequestFields) -> ServedTask:
-    """Return the name, priority and fair lane of a running task, as a `ServedTask`.
-
-    Some built-in tasks, such as ``celery.notify``, do work for another task, which is called the *served* task. Their
-    messages carry this description in a header, so that they are scheduled like that task (`scheduled_as_served`).
-    """
-    # The fair lane is looked for in three places. The first is the message's present lane. The second is its header,
-    # because a limit may have moved the message to another lane. The third is its arguments, because a sender that does
-    # not know the task gives the message no lane.
-    lanes = (fields.lane, str(fields.headers.get(LANE_HEADER)))
-    lane = next((lane for lane in lanes if lane.startswith(FAIR)), "")
-    return ServedTask(policy.name, fields.priority, lane or declared_fair_lane(policy, fields.args, fields.kwargs))
-
-
-def declared_fair_lane(policy: TaskPolicy, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-    """Return the lane of a call under `fair_by`, or "" if it has none or that cannot be told."""
-    if policy.lane is not None and not policy.lane.is_ordered:
-        with suppress(TypeError, BrokerUnavailable):
-            return lane_of(policy, args, kwargs)
-    return ""
-
-
-def scheduled_as_served(call: Call) -> Call:
-    """Return the call of an internal task with the priority and the lane of the task that it works for."""
-    served = served_in(call.headers)
-    if served is None:
-        return call
-    if served.priority is not None:
-        call = replace(call, priority=served.priority)
-    return _in_lane(call, served.fair_lane) if served.fair_lane else call
+def in_lane(call: Call, lane: str) -> Call:
+    """Return the call in a lane. An ordered call loses its priority, with which it could overtake earlier ones."""
+    ordered = lane.startswith(ORDER)
+    headers = {**call.headers, LANE_HEADER: lane}
+    priority = None if ordered else call.priority
+    return replace(call, lane=lane, ordered=ordered, headers=headers, priority=priority)
 
 
 def without_secret(policy: TaskPolicy) -> TaskPolicy:
@@ -178,12 +159,5 @@ def _with_limit_lane(policy: TaskPolicy, call: Call) -> Call:
             keys = limit_keys(policy.limits, call.args, call.kwargs)
             digests = {label: key.digest for label, key in keys.items()}
             call = replace(call, headers={**call.headers, LIMIT_KEYS_HEADER: digests})
-            return _in_lane(call, limit_lane(call.task, joint_digest(keys)))
+            return in_lane(call, limit_lane(call.task, joint_digest(keys)))
     return call
-
-
-def _in_lane(call: Call, lane: str) -> Call:
-    ordered = lane.startswith(ORDER)
-    headers = {**call.headers, LANE_HEADER: lane}
-    priority = None if ordered else call.priority
-    return replace(call, lane=lane, ordered=ordered, headers=headers, priority=priority)

@@ -1,45 +1,39 @@
 """Coroutine tasks whose class overrides `__call__` with a plain function.
 
 Such a `__call__` is one of two kinds. A *bridge* runs the coroutine itself, for example with `asyncio.run`, and needs
-`run` to return it. A *wrapper* is written for plain functions, for example a ``with`` block around `run`, and needs `run`
-to return only when the body has ended. Both call `run` in the same way, so they are told apart by their code. See
-``docs/adr/0036-coroutines-and-custom-call.md``.
+`run` to return it. A wrapper is written for plain functions, for example a ``with`` block around `run`, and needs `run`
+to return only when the body has ended. `call_methods.py` tells them apart (ADR 36), and `CustomCall` replaces the
+task's method `run` with a `_BlockingRun`. The first case that applies decides what that returns:
 
-`CustomCall` inspects that code once, and replaces the task's method `run` with a `_BlockingRun`, which behaves as that
-kind of `__call__` needs. The local variables named ``run`` are something else: the worker's state of the current run.
+| `run` is called | It returns | Reason |
+|---|---|---|
+| Outside the `__call__` of this task in a run | The coroutine | The caller expects a coroutine function. |
+| On another event loop, as by the body itself | The coroutine | The caller awaits it, and blocking would stall that loop. |
+| By a bridge | The coroutine | The bridge runs it on the loop of its choice. |
+| By a wrapper | The body's value | The body must run inside the wrapper's block, and join its Django transaction. |
+
+If `__call__` returns the coroutine or drops it without starting it, the task fails. It would otherwise succeed without
+its work, or do that work outside the wrapper.
 """
 
 from __future__ import annotations
 
 import inspect
 import logging
-import re
 import sys
-import warnings
 import weakref
-from collections.abc import Iterator
-from contextlib import suppress
 from functools import partial, update_wrapper
-from itertools import pairwise
-from types import CodeType, CoroutineType, FunctionType, MethodType
+from types import CoroutineType
 from typing import Any
 
 from celeriac._client.protocols import TaskLike
 from celeriac._core.execution.body import run_body
-from celeriac._core.model.errors import CeleriacWarning, ImproperlyConfigured
+from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.runs.context import get_worker_run
 from celeriac._core.runtime.event_loop import process_loop, running_loop
-from celeriac._core.system.interpreter import is_compiled
+from celeriac.app.call_methods import has_bridge
 
 log = logging.getLogger("celeriac.worker")
-
-_BRIDGE_NAMES = re.compile(
-    r"run_until_complete|run_coro|run_a?sync|async_?to_?sync|iscoroutine$|isawaitable|anyio|uvloop|(?-i:^Runner$)",
-    re.IGNORECASE,
-)
-"""The names whose use in the code of a `__call__` shows that it runs the coroutine itself."""
-_DEPTH_MAX = 2
-"""How many levels of helper functions below `__call__` are searched."""
 
 
 class CustomCall:
@@ -53,23 +47,22 @@ class CustomCall:
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """Return the result of `__call__`. Raises ImproperlyConfigured if the body would run after it has returned."""
         task = self._task
-        run = get_worker_run()
-        if run is None:  # `map` was called as a plain function
+        worker_run = get_worker_run()
+        if worker_run is None:  # `map` was called as a plain function
             return task(*args, **kwargs)
 
         if self._is_bridge is None:
-            calls = [vars(cls)["__call__"] for cls in type(task).__mro__ if "__call__" in vars(cls)]
-            self._is_bridge = any(_runs_coroutines(call, task, _DEPTH_MAX) for call in calls)
+            self._is_bridge = has_bridge(task)
         if not isinstance(task.run, _BlockingRun):
             vars(task)["run"] = _BlockingRun.of(task, is_bridge=self._is_bridge)
 
         # `_BlockingRun` finds this tuple on the run. For a bridge, it adds each coroutine that it returns to `bodies`.
         bodies: list[Any] = []
-        run.custom_call = (task, running_loop(), bodies)
+        worker_run.custom_call = (task, running_loop(), bodies)
         try:
             value = task(*args, **kwargs)
         finally:
-            run.custom_call = None
+            worker_run.custom_call = None
 
         if _skips_body(task, value, bodies):
             if type(value) is CoroutineType:
@@ -79,23 +72,6 @@ class CustomCall:
                 "Define it as `async def __call__`, and await self.run(...) in it"
             )
         return value
-
-
-def warn_of_awaited_wrapper(task: TaskLike) -> None:
-    """Warn if the task's ``async def __call__`` passes the call on to a plain one, which ends before the body starts.
-
-    The `__call__` methods are followed from the task's class towards its bases, for as long as each calls the next.
-    """
-    calls = [vars(cls)["__call__"] for cls in type(task).__mro__ if "__call__" in vars(cls)]
-    for outer, inner in pairwise(calls):
-        if "__call__" not in getattr(getattr(outer, "__code__", None), "co_names", ()) or _is_ours(inner, task):
-            return
-        if not inspect.iscoroutinefunction(inner):
-            text = (
-                f"task {task.name}: {inner.__qualname__} returns before the body starts; define it as `async def` too"
-            )
-            warnings.warn(text, CeleriacWarning, stacklevel=2)
-            return
 
 
 def _skips_body(task: TaskLike, value: Any, bodies: list[Any]) -> bool:
@@ -146,16 +122,16 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
         """Create the body's coroutine. For a wrapper, run it and return its value; for any other caller, return it."""
         value = super().__call__(*args, **kwargs)
 
-        run = get_worker_run()
+        worker_run = get_worker_run()
         # Outside a worker's `CustomCall`, this behaves like the original coroutine function.
-        if run is None or run.run_coroutine is None or run.custom_call is None:
+        if worker_run is None or worker_run.run_coroutine is None or worker_run.custom_call is None:
             return value
-        task, loop, bodies = run.custom_call
+        task, loop, bodies = worker_run.custom_call
         if task is not self.task:  # the call belongs to the `__call__` of another task
             return value
 
-        if run.durable is not None:
-            value = run.durable.await_as_body(value)
+        if worker_run.durable is not None:
+            value = worker_run.durable.await_as_body(value)
         if loop is not running_loop():  # it comes from another event loop than that of `__call__`
             return value
 
@@ -175,50 +151,4 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
                 extra={"action": "other_event_loop"},
             )
 
-        return run_body(run, value)
-
-
-def _runs_coroutines(function: Any, task: TaskLike, depth: int) -> bool:
-    """Return whether a function, or one that it refers to, contains code that runs a coroutine."""
-    # Not `isinstance`, which would evaluate a lazy proxy such as Flask's `current_app`.
-    function = function.__func__ if type(function) in (staticmethod, classmethod, MethodType) else function
-    if type(function) is not FunctionType or is_compiled(function) or _is_ours(function, task):
-        return False
-    if function.__module__ == "asyncio.runners":
-        return True
-    codes = list(_with_nested(function.__code__))
-    names = {name for code in codes for name in code.co_names}
-    if any(code.co_flags & inspect.CO_COROUTINE for code in codes) or any(map(_BRIDGE_NAMES.search, names)):
-        return True
-    if not depth:
-        return False
-    return any(_runs_coroutines(referent, task, depth - 1) for referent in _referred_to(function, names, task))
-
-
-def _referred_to(function: FunctionType, names: set[str], task: TaskLike) -> list[Any]:
-    """Return the objects that a function may reach with these names: globals, closure cells and their attributes."""
-    referents = [task, *(function.__globals__.get(name, sys.modules.get(name)) for name in names)]
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # not assigned yet
-            referents.append(cell.cell_contents)
-    for _ in range(2):  # for `self.runner.run`
-        referents += [
-            inspect.getattr_static(referent, name, None)
-            for referent in referents
-            if referent is not None
-            for name in names
-        ]
-    return list({id(referent): referent for referent in referents}.values())
-
-
-def _is_ours(function: Any, task: TaskLike) -> bool:
-    """Return whether this is the task's body or a function of Celeriac, neither of which is a bridge."""
-    is_body = any(function is getattr(run := vars(cls).get("run"), "__func__", run) for cls in type(task).__mro__)
-    return is_body or str(function.__module__).partition(".")[0] in ("celeriac", "celery")
-
-
-def _with_nested(code: CodeType) -> Iterator[CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _with_nested(constant)
+        return run_body(worker_run, value)

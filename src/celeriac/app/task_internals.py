@@ -98,7 +98,8 @@ from celeriac._core.wire.arguments import TaskModels, may_name_models, with_pyda
 from celeriac._features.batches.task import check_batch_task
 from celeriac._features.equal_calls.unique import can_read_results, date_of
 from celeriac._settings.serializers import hidden_by_settings
-from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
+from celeriac.app.call_methods import warn_of_awaited_wrapper
+from celeriac.app.custom_call import CustomCall
 from celeriac.app.unused_options import warn_of_unused_backoff
 from celeriac.canvas.shared_chords import share_chords, shared_form
 from celeriac.result import AsyncResult as Result
@@ -880,7 +881,7 @@ class TaskInternals:
         return internals.task if isinstance(internals, TaskInternals) and internals.is_bound else None
 
     def run_interceptors(self, delivery: DeliveredCall, final_state: FinalState | None) -> Sequence[RunInterceptor]:
-        """Return the interceptors of a delivery, in the order in which they decide. Each feature loads at its first use."""
+        """Return the interceptors of a delivery, in the order in which they decide. A feature loads at first use."""
         policy = delivery.builder.policy
         interceptors: list[RunInterceptor] = []
         # This interceptor comes first, because equal calls regard a replacement as lost if it has no record.

@@ -7,18 +7,24 @@ import enum
 import json
 import uuid
 import warnings
-from datetime import datetime, timezone
+from datetime import datetime, timedelta, timezone
 from decimal import Decimal
 
 import pytest
+from msgspec.structs import replace
 
-from celeriac import Celeriac, chord, group
-from celeriac._core.limits.lanes import ORDER, keyed_lane, limit_lane
+from celeriac import Celeriac, Limit, chord, group
+from celeriac._client.lanes import with_retry_lane
+from celeriac._client.served_tasks import as_served
+from celeriac._core.limits.lanes import FAIR, LANE_HEADER, ORDER, kept_lane, keyed_lane, limit_lane
+from celeriac._core.model.calls.call import Call, RequestFields
+from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import LANE_CHARS_MAX
 from celeriac.exceptions import ImproperlyConfigured, NoEffectWarning, TaskRevokedError
 from celeriac.testing import Sandbox, start_worker
 
 SEVEN = keyed_lane(ORDER, {"account": 7}, b"")
+ANN = keyed_lane(FAIR, {"account": "ann"}, b"")
 
 
 class Plan(enum.Enum):
@@ -354,3 +360,63 @@ def test_plain_and_keyed_tasks_alternate_until_one_side_is_empty(app, options, p
             keyed.delay(account, "k")
         sandbox.drain()
     assert "".join(started) == "pk" * 6 + "k" * 14
+
+
+def test_a_durable_task_cannot_be_ordered_by_an_option_of_the_call(app, sandbox):
+    task = app.task(durable=True, shared=False)(echo)
+    with pytest.raises(ValueError, match="order_key cannot go with durable=True"):
+        task.apply_async((7,), order_key=7)
+
+
+@pytest.mark.parametrize(
+    ("options", "call_options", "follows_arguments"),
+    [
+        ({"fair_by": "account"}, {}, True),
+        ({"max_concurrency": 1, "limit_by": "account"}, {}, True),
+        ({"limits": [Limit("bank", max_concurrency=1, by="account")]}, {"fair_key": "ann"}, False),
+    ],
+)
+def test_the_lane_of_a_retry_with_other_arguments(app, sandbox, options, call_options, follows_arguments):
+    @app.task(bind=True, shared=False, **options)
+    def post(self, account):
+        if account == 7:
+            raise self.retry(args=(9,), countdown=1)
+
+    post.apply_async((7,), **call_options).get()
+    post.delay(9).get()
+    first, retry, other = (message.lane for message in sent(sandbox, post))
+    assert first != other
+    assert retry == (other if follows_arguments else first)
+
+
+def test_a_retry_leaves_the_kept_lane_for_that_of_its_sender(app):
+    policy = app.task(name="post", shared=False)(echo)._celeriac.policy
+    call = Call(id="1", task="post", queue="celery", headers={LANE_HEADER: ANN})
+    assert with_retry_lane(policy, call, kept_lane("post")).lane == ANN
+
+
+def test_a_retry_stays_in_its_lane_while_the_secret_cannot_be_read(app):
+    def read_secret():
+        raise BrokerUnavailable("the state store is down")
+
+    policy = app.task(name="post", fair_by="account", shared=False)(echo)._celeriac.policy
+    policy = replace(policy, lane=replace(policy.lane, read_secret=read_secret))
+    assert with_retry_lane(policy, Call(id="1", task="post", queue="celery", args=("bob",)), ANN).lane == ANN
+
+
+def test_an_ordered_retry_that_will_expire_is_due_after_its_expiry_even_by_a_slow_clock(app):
+    policy = app.task(name="post", shared=False)(echo)._celeriac.policy
+    expires = datetime(2030, 1, 1, tzinfo=timezone.utc)
+    call = Call(id="1", task="post", queue="celery", expires=expires, eta=expires + timedelta(hours=1))
+    assert with_retry_lane(policy, call, SEVEN).eta == expires + timedelta(seconds=1)
+
+
+@pytest.mark.parametrize(
+    ("lane", "headers", "account"),
+    [(ANN, {}, "bob"), (limit_lane("post", ""), {LANE_HEADER: ANN}, "bob"), ("", {}, "ann")],
+    ids=["message", "header", "arguments"],
+)
+def test_where_the_fair_lane_of_a_served_task_comes_from(app, lane, headers, account):
+    policy = app.task(name="post", fair_by="account", shared=False)(echo)._celeriac.policy
+    fields = RequestFields(id="1", task="post", queue="celery", args=(account,), lane=lane, headers=headers)
+    assert as_served(policy, fields).fair_lane == ANN

@@ -449,9 +449,9 @@ def test_a_limited_task_can_be_a_step_with_its_limit(app, service):
     assert service.run() == [0, 8]
 
 
-def test_a_hold_needs_a_duration_and_a_call_under_the_limit(app, service):
+def test_a_cooldown_needs_a_duration_and_a_call_under_the_limit(app, service):
     for duration in ("soon", None):
-        with pytest.raises(ValueError, match="limit 'model': hold: "):
+        with pytest.raises(ValueError, match="limit 'model': cooldown: "):
             service.send("plain", 1, hold=duration).get()
     with pytest.raises(RuntimeError, match=r"hold\(\) belongs in a task, or the function of a step"):
         app.task(lambda: BUDGET.cooldown(1), name="other").delay().get()

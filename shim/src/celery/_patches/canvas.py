@@ -2,9 +2,10 @@
 
 Each class with ``@extends(target)`` is only a list of attributes, which the decorator moves to `target`.
 
-A signature of Celeriac keeps its contents in an immutable value, its *node*. The node of a single task is a `Leaf`, and
-that of a workflow contains the nodes of its parts. To change a signature is to give it a new node. Celery's programs
-change signatures in place, so most attributes here are setters that build such a node.
+A signature of Celeriac keeps its contents in an immutable value, its expression. The expression of a single task is a
+`Leaf`, and that of a workflow contains the expressions of its parts. To change a signature is to give it a new
+expression. Celery's programs change signatures in place, so most attributes here are setters that build such an
+expression.
 """
 
 from __future__ import annotations
@@ -68,23 +69,23 @@ def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
 
     Args:
         attribute: Celeriac's read-only property ``tasks``.
-        field: The field of the workflow's node that holds the tasks, such as ``steps``.
-        build: Makes the value of that field from the nodes of the tasks.
+        field: The field of the workflow's expression that holds the tasks, such as ``steps``.
+        build: Makes the value of that field from the expressions of the tasks.
     """
 
     def assign(self: Any, tasks: Iterable[Any]) -> None:
         parts = list(tasks)
-        nodes = tuple(map(as_expression, parts))
+        expressions = tuple(map(as_expression, parts))
         own_parts = {id(part) for part in attribute.fget(self)}
-        rearrange(self, replace(self.expression, **{field: build(nodes)}))
+        rearrange(self, replace(self.expression, **{field: build(expressions)}))
 
         # Each signature that is new in the workflow becomes a *source* of it, which means that later changes to the
         # signature also apply to the workflow. Its position is the number of tasks before it.
         position = 0
-        for part, node in zip(parts, nodes, strict=True):
+        for part, expression in zip(parts, expressions, strict=True):
             if id(part) not in own_parts:
                 add_source(self, part, position=position)
-            position += count_tasks(node)
+            position += count_tasks(expression)
 
     return property(
         lambda self: _Parts(partial(attribute.fget, self), partial(assign, self)), assign, doc=attribute.__doc__
@@ -180,14 +181,16 @@ class _Chunks:
         As in Celery, the group does not get a queue, exchange or routing key that was set on the chunks. It keeps them
         only if the chunks are expanded (`_is_expanded`).
         """
-        node = self.expression
-        if any(map(node.options.get, ADDRESS)) and not _is_expanded(self):
+        expression = self.expression
+        if any(map(expression.options.get, ADDRESS)) and not _is_expanded(self):
             warn_no_effect(
                 "as in Celery, a queue that is set on chunks has no effect outside a workflow; use "
                 ".apply_async(queue=...) or .group().set(queue=...)"
             )
-            node = replace(node, options={name: value for name, value in node.options.items() if name not in ADDRESS})
-        return Signature.of(node, self._app)
+            expression = replace(
+                expression, options={name: value for name, value in expression.options.items() if name not in ADDRESS}
+            )
+        return Signature.of(expression, self._app)
 
     def apply_async(self: Any, *args: Any, **options: Any) -> Any:
         """Send the result of `group`."""
@@ -199,7 +202,7 @@ def _is_expanded(workflow: Any) -> bool:
 
     It does so if their task has an option that works only for a call with its own message, such as `unique_for`.
     """
-    members = workflow.node.members
+    members = workflow.expression.members
     task = workflow.app.tasks.get(members[0].kwargs["task"]["task"]) if members else None
     return task is not None and expands(task)
 

@@ -1,9 +1,10 @@
 """Signatures that accept what Celery's accept when they are built. An invalid one raises when it is sent.
 
 In Celery, a signature is a plain dictionary, so it can have further keys, lack a task, or contain mocks. In Celeriac,
-it is a view of an immutable value, its *node*, which is checked when it is built. This module allows those three forms.
+it is a view of an immutable value, its expression, which is checked when it is built. This module allows those three
+forms.
 
-If a value is refused as a signature, `_repair` builds a node for it anyway, and keeps the error in the option
+If a value is refused as a signature, `_repair` builds an expression for it anyway, and keeps the error in the option
 `_INVALID`. The check of that option raises the error when the signature is sent.
 
 Each class with ``@extends(target)`` is only a list of attributes, which the decorator moves to `target`.
@@ -31,7 +32,7 @@ from celery._attributes import extends
 _INVALID = "invalid_signature"
 """The option that holds the reason why a signature cannot be sent."""
 _NO_TASK = "<no task>"
-"""The name in the node of a signature whose task is None."""
+"""The name in the expression of a signature whose task is None."""
 _set_item, _get_item = ExpressionMapping.__setitem__, ExpressionMapping.__getitem__
 _initialize, _from_dict = Signature.__init__, Signature.from_dict.__func__  # type: ignore[attr-defined]
 _initialize_chain = chain.__init__
@@ -42,7 +43,8 @@ class _NodeMapping:
     def __setitem__(self: Any, key: str, value: Any) -> None:
         """Set a key. One that is not part of a signature stays on this object, and is neither cloned nor sent.
 
-        The keys of a signature, `KEYS`, are stored in its node. Any other key is stored in the underlying ``dict``.
+        The keys of a signature, `KEYS`, are stored in its expression. Any other key is stored in the underlying
+        ``dict``.
         """
         # A signature without a task has the option `_INVALID`. Setting a task removes that option, and replacing the
         # options must not.
@@ -156,7 +158,7 @@ def _extra_items(mapping: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _repair(given: Any, error: TypeError) -> Expression:
-    """Return a node for a value that Celeriac has refused as a signature with `error`.
+    """Return an expression for a value that Celeriac has refused as a signature with `error`.
 
     - A mapping without a task keeps its other fields, and is invalid until a task is set.
     - A mapping whose arguments are some other iterable is valid once they are a tuple.

@@ -20,9 +20,9 @@ from msgspec.structs import replace
 
 from celeriac._client.embedded_calls import dump_workflow
 from celeriac._client.encrypted_calls import as_encrypted, has_encrypted_task
-from celeriac._client.lanes import as_served
 from celeriac._client.maps import expands, mapped_name
 from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._client.served_tasks import as_served
 from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.marks.durable import CALLER_HEADER, NOTIFY_TASK, STORE_HEADER, Caller, describe_shared_member
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS

@@ -204,7 +204,7 @@ class JournalWriter:
         self._check_token()
 
     def _check_token(self) -> None:
-        """Raise unless this run still has the journal's lock. One without a current message has expired or was deleted."""
+        """Raise unless this run still has the lock. A journal without a current message has expired or was deleted."""
         if self.journal.token == self._token:
             return
         if self.journal.current_message is None:

@@ -55,7 +55,7 @@ _warnings = LogThrottle(1, 60.0)
 
 
 def check_times(task: TaskLike, debounce: Debounce, options: Mapping[str, Any]) -> None:
-    """Raise ValueError if a call has a time or a turn of its own, or would expire while it waits."""
+    """Raise ValueError if a call has a time or an order of its own, or would expire while it waits."""
     # A periodic call may have a countdown, because that is only the scheduler's jitter.
     is_tick = TICK_HEADER in (options.get("headers") or ())
     for name in ("eta",) if is_tick else ("eta", "countdown"):

@@ -36,7 +36,7 @@ from celeriac._features.durable.rules import Revocation
 INDEX_PREFIX = b"j"
 """Begins a task key. The task history, which shares the sorted keys, uses other first bytes."""
 _INDEX_END = b"k"
-"""The byte after `INDEX_PREFIX`, which sorts above every task key. Its equality with `DESCENDANT_PREFIX` has no meaning."""
+"""The byte after `INDEX_PREFIX`, which sorts above every task key. It equals `DESCENDANT_PREFIX` by chance."""
 DESCENDANT_PREFIX = b"k"
 """Begins the key of a task under a call in whose name it runs."""
 _KEYS_PER_SCAN = 500

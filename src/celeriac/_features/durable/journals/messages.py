@@ -19,7 +19,7 @@ from celeriac._core.model.message import Message, PeekedMessage
 from celeriac._core.wire.headers import decode_mapping
 from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal, journals_of
-from celeriac._features.durable.rules import Admission, Candidate
+from celeriac._features.durable.rules import Admission, Applicant
 
 V = TypeVar("V", bound=PeekedMessage)
 
@@ -81,15 +81,15 @@ class DurableMessages:
 
     def _admit(self, message: Message) -> tuple[Admission | None, StoredJournal | None]:
         """Return what a worker would do with a message, and its journal, if that is known."""
-        candidate = _candidate_of(message)
-        if candidate is not None:
+        applicant = _applicant_of(message)
+        if applicant is not None:
             for stored in self._journals.get(message.id, ()):
-                if rules.is_journal_of(stored.journal, candidate):
-                    return rules.admit(stored.journal, candidate, self._now), stored
+                if rules.is_journal_of(stored.journal, applicant):
+                    return rules.admit(stored.journal, applicant, self._now), stored
         return None, None
 
 
-def _candidate_of(message: Message) -> Candidate | None:
+def _applicant_of(message: Message) -> Applicant | None:
     """Read a message without its body, which may be pickled or encrypted. Return None if it is malformed."""
     try:
         headers = decode_mapping("headers", message.headers)
@@ -98,7 +98,7 @@ def _candidate_of(message: Message) -> Candidate | None:
         return None
 
     nesting = headers.get("replaced_task_nesting")
-    return Candidate(
+    return Applicant(
         task=message.task,
         queue=message.queue,
         nesting=nesting if isinstance(nesting, int) else 0,

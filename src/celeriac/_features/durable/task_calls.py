@@ -179,9 +179,8 @@ class TaskCall(WaitCall):
     def _to_retry(self, errors: Mapping[int, Exception], count: int) -> Mapping[int, Exception]:
         """Return the errors of the members that are to be sent again, after `count` retries.
 
-        If the retry options cover `ChordError`, which a group raises, all its failed members are sent again.
-        Otherwise each error is judged by itself, and none is retried if another one is going to fail the call
-        anyway.
+        If the retry options cover `ChordError`, which a group raises, all its failed members are sent again. Otherwise
+        each error is judged by itself, and none is retried if another one is going to fail the call anyway.
         """
         retries = retries_of(self.run.task, self._options)
         if self._is_group and retries.allows(ChordError(), count):
@@ -421,7 +420,7 @@ class TaskCall(WaitCall):
         return caught_error_from(self._writer.decode(self.key, outcome.payload))
 
     async def _revoke(self, task_ids: Sequence[str]) -> None:
-        revoke = partial(revoke_children, self._app, self.run.fields, task_ids)
+        revoke = partial(revoke_members, self._app, self.run.fields, task_ids)
         await self._driver.do_io(partial(self._writer.use_store, revoke))
 
     async def _time_out(self, sent_call: SentCall, pending_members: Sequence[int]) -> None:
@@ -513,7 +512,7 @@ def _task_ids_of(sent_call: SentCall, members: Iterable[int]) -> list[str]:
     return [sent_call.task_ids[member] for member in members]
 
 
-def revoke_children(app: AppLike, caller: RequestFields, task_ids: Sequence[str], *, terminate: bool = False) -> None:
+def revoke_members(app: AppLike, caller: RequestFields, task_ids: Sequence[str], *, terminate: bool = False) -> None:
     """Revoke the tasks of a call, or log that the broker cannot. Raises BrokerUnavailable or BackendUnavailable."""
     try:
         if task_ids:
