@@ -453,7 +453,7 @@ def test_a_cooldown_needs_a_duration_and_a_call_under_the_limit(app, service):
     for duration in ("soon", None):
         with pytest.raises(ValueError, match="limit 'model': cooldown: "):
             service.send("plain", 1, hold=duration).get()
-    with pytest.raises(RuntimeError, match=r"hold\(\) belongs in a task, or the function of a step"):
+    with pytest.raises(RuntimeError, match=r"cooldown\(\) belongs in a task, or the function of a step"):
         app.task(lambda: BUDGET.cooldown(1), name="other").delay().get()
     with pytest.warns(NoEffectWarning, match="no task is running"):
         BUDGET.cooldown(1)
