@@ -3,8 +3,8 @@
 A durable task records each finished step and gives up its slot while it waits. When it starts again, its body runs from
 the top, and recorded steps return their values instead of running. Each call has a name. If a name is used again, its
 uses are told apart by their order, which has to be the same in every run. So name the steps of items by their item, as
-in ``f"save {page.id}"``, and give concurrent branches different names. A *branch* is a thread or an asyncio task in
-which the body makes such calls. The records of one task are its *journal*.
+in ``f"save {page.id}"``, and give the calls of concurrent threads or asyncio tasks different names. The records of one
+task are its journal.
 
 A call such as `astep` must be awaited, or started as an asyncio task, before the body makes another call or returns.
 Otherwise the task fails with RuntimeError.
@@ -28,12 +28,12 @@ from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._features.durable.branches import ShieldedBlock
 from celeriac._features.durable.calls import current_step, idempotency_key, is_changed, is_done
-from celeriac._features.durable.children import TaskCall
 from celeriac._features.durable.drivers import BLOCKING, ON_LOOP, Driver, run_blocking
 from celeriac._features.durable.options import Step
 from celeriac._features.durable.rules import check_name
 from celeriac._features.durable.run import DurableRun, refuse
 from celeriac._features.durable.steps import LoopCall, StepCall
+from celeriac._features.durable.task_calls import TaskCall
 from celeriac._features.durable.waits import EventCall, SleepCall, When
 from celeriac._features.durable.writer import describe
 from celeriac.canvas import Signature
@@ -139,9 +139,9 @@ def loop(
 ) -> None:
     """Run a generator to its end, and continue after its last cursor if the task starts again.
 
-    A *cursor* is a value that the generator yields to say how far it has got, such as the id of the last finished item.
-    The cursor is saved at most once a second, and when the generator raises or the task is suspended. After a kill, the
-    items since then are repeated. A revocation stops the loop after its current item. Raises like `step`.
+    The generator yields a cursor to say how far it has got, such as the id of the last finished item. The cursor is
+    saved at most once a second, and when the generator raises or the task is suspended. After a kill, the items since
+    then are repeated. A revocation stops the loop after its current item. Raises like `step`.
 
     Args:
         name: The name of the loop, or a `Step` with options.
@@ -290,7 +290,7 @@ def shielded() -> ShieldedBlock:
 def changed(name: str, /) -> bool:
     """Return whether to take the new path of a change to the code: False while recorded calls lie ahead.
 
-    A task that began with the old code may have passed this place already. Its journal then has calls that this run has
+    A task that began with the old code may have passed this point already. Its journal then has calls that this run has
     not reached yet, and the task has to take the old path again.
 
     The answer is recorded at each use. So in a loop it is False for the cycles that are over, and True from then on.
@@ -310,7 +310,7 @@ def done(name: str, /) -> bool:
     In an error handler of the body, a step that is still running counts too, because the handler's next durable call
     waits for it. A call that was cancelled before it had done any work does not count.
 
-    To guard a change to the code, use `changed`.
+    For a version check after a change to the code, use `changed`.
     """
     return is_done(_current(name), name)
 

@@ -2,22 +2,21 @@
 
 `celeriac.app.sending` calls `make_call` for each ``delay()`` or ``apply_async()``, and workflows call it for each task
 that they send. The function publishes nothing, so that its caller can send the message at once, add it to a batch or
-drop it. It takes these steps:
+drop it. It works in this order:
 
 1. It asks the app's router functions for a route, if there are any.
 2. `celeriac._core.rules.prepare` checks the options and builds a `Call`.
 3. It chooses the serializer, converts annotated arguments to plain data, and masks the arguments that must not appear
    in logs.
 4. It sends the signal ``before_task_publish``, whose receivers may change the call.
-5. A call of a durable, unique or debounced task gets a *stamp*: a property with the time of sending and a random token,
-   by which workers tell a second call from a redelivery of the first. This is unrelated to the stamped headers of a
-   workflow.
-6. A call with a fairness key, an order key or limits may get a *lane*: the part of its queue in which it waits.
+5. A call of a durable, unique or debounced task gets a property with the time of sending and a random token, its stamp,
+   by which workers tell a second call from a redelivery of the first.
+6. A call with a fairness key, an order key or limits may get a lane.
 7. `celeriac._core.wire.protocol2` encodes the call, and the size of the body is checked.
 
 A worker's child calls `make_follow_ups` for the calls that the outcome of a task causes, such as the next step of a
-chain. These *follow-ups* are built in the same way, but they are returned to the worker, which commits them together
-with that outcome.
+chain. These follow-ups are built in the same way, but they are returned to the worker, which commits them together with
+that outcome.
 
 When a running task sends a call, `record_child` notes it for the `children` of that task's result.
 """
@@ -37,7 +36,7 @@ from celeriac._client.embedded_calls import passed_argument, with_models
 from celeriac._client.encrypted_calls import embeds_encrypted, is_encrypted_run
 from celeriac._client.errbacks import check_errbacks
 from celeriac._client.hidden import with_hidden
-from celeriac._client.lanes import scheduled_as_served, with_lane
+from celeriac._client.lanes import with_lane
 from celeriac._client.maps import map_options, routed_as
 from celeriac._client.options import publish_retries_for_call, resolve_options_by_name
 from celeriac._client.other_brokers import BROKER_CHOICES, producer_for
@@ -45,6 +44,7 @@ from celeriac._client.overrides import keeping_own_headers, with_lineage, with_s
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.resolved import ResolvedOptions
 from celeriac._client.retry_policy import PublishRetries
+from celeriac._client.served_tasks import scheduled_as_served
 from celeriac._client.signals import before_publish, has_publish_receivers
 from celeriac._core.model.advice.tolerance import warn_no_effect
 from celeriac._core.model.calls.call import Call
@@ -174,8 +174,8 @@ def _with_send_time(call: Call, now: float) -> Call:
 def _with_watched_mark(call: Call) -> Call:
     """Add a property that tells nodes that a call is part of a watched replacement, if it is.
 
-    A replacement (`Task.replace`) is *watched* if other calls wait for its end, as the next run of a schedule may.
-    The call's `cancel_scope` says so, but a node does not read that header.
+    Other calls may wait for the end of a replacement, as the next run of a schedule does. The call's `cancel_scope`
+    says so, but a node does not read that header.
     """
     if names_watched_call(call.cancel_scope):
         return replace(call, properties={**call.properties, WATCHED_PROPERTY: True})
@@ -229,7 +229,7 @@ def _calling_request() -> Context | None:
 
 def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tuple[Call, Serializer]:
     """Check what a call embeds, choose its serializer, convert its models, and mask the arguments that are hidden."""
-    # Only error callbacks that are given as signatures are checked here. A bare workflow node, which has no attribute
+    # Only error callbacks that are given as signatures are checked here. A bare expression, which has no attribute
     # `node`, belongs to a workflow that its sender has already checked.
     if call.errbacks:
         check_errbacks(app, (getattr(errback, "expression", None) for errback in call.errbacks))

@@ -2,7 +2,7 @@
 
 A reader discards the values of an attempt when it meets a value of the next one (`celeriac._features.output.rules`).
 That is not enough if the next attempt emits nothing, or if there is none because the step was dropped. A run therefore
-also writes a *withdrawal* to its streams in those cases. It is buffered like a value, so it is stored before the next
+also writes a withdrawal to its streams in those cases. It is buffered like a value, so it is stored before the next
 write to the journal. The journal knows the task's streams, so a task without any makes no request.
 """
 
@@ -36,10 +36,10 @@ class Withdrawals:
         if caller.attempt:
             self._withdraw(f"{caller.key}[{caller.member}]", lambda output: [output.attempt_of_member(caller)])
 
-    def leave_position(self, place: OutputPosition | None) -> None:
-        """Withdraw the values that an earlier run of the body has emitted at this place, and this run has not."""
-        if place is not None and not place.is_replayed and not place.is_abandoned:
-            key = place.key
+    def leave_position(self, point: OutputPosition | None) -> None:
+        """Withdraw the values that an earlier run of the body has emitted at this position, and this run has not."""
+        if point is not None and not point.is_replayed and not point.is_abandoned:
+            key = point.key
             self._withdraw("", lambda output: [output.rest_of_body(key)])
 
     def _withdraw(self, source: str, make_attempts: Callable[[RunOutput], list[ScopeAttempt]]) -> None:

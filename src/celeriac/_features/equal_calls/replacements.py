@@ -1,16 +1,16 @@
 """Whether the tasks that have replaced a call have ended (ADR 91).
 
-A call that has replaced itself (`Task.replace`) goes on in other messages, its *replacement*. If its task is unique,
+A call that has replaced itself (`Task.replace`) goes on in other messages, its replacement. If its task is unique,
 debounced or periodic, equal calls or the next run of its schedule wait for those. Its result does not show their end:
-it may be ignored, and a deletion stores it while other tasks still run. Such a replacement is therefore *watched*. It
-has a record in the state store, and each of its messages names the call in a header (`CancelScope.watched`).
+it may be ignored, and a deletion stores it while other tasks still run. Such a replacement is therefore watched. It has
+a record in the state store, and each of its messages names the call in a header (`CancelScope.watched`).
 
 Every replacement leads to one last task, which has the id of the call, and a chord waits for all of its members even if
 one fails. So the worker that ends that task, or finds that it will never run, ends the record (`replacement_interceptor.py`).
 
 If a message is deleted, purged or lost, no worker gets that far. Running tasks therefore keep a second key alive,
-`ACTIVE_KEY`. A *reader* is whoever asks whether the replacement has ended. One that finds this key absent searches the
-broker, and ends the record if no message of the replacement is left.
+`ACTIVE_KEY`. A reader, who asks whether the replacement has ended and finds this key absent, searches the broker, and
+ends the record if no message of the replacement is left.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ ACTIVE_S = 90.0
 """The lifetime of `ACTIVE_KEY`. It is also the least time between two searches for one replacement."""
 _UNFINISHED_S = 7 * 86400.0
 """For how long after `Replacement.seen_at` the record of an unfinished replacement is kept."""
-_SEEN_STEP_S = 30.0
+_SEEN_INTERVAL_S = 30.0
 """`Replacement.seen_at` advances by at least this much, so that most tasks need not write the record."""
 _TRIES_MAX = 100
 """A try fails only because another process has succeeded."""
@@ -131,7 +131,7 @@ class WatchedReplacement:
 
     def _with_messages(self, record: Replacement, messages: Sequence[Message]) -> Replacement:
         seen_at = max([self._now, *(message.eta_at or 0.0 for message in messages)])
-        if seen_at >= record.seen_at + _SEEN_STEP_S:
+        if seen_at >= record.seen_at + _SEEN_INTERVAL_S:
             record = replace(record, seen_at=seen_at)
 
         queues = {message.queue for message in messages}
@@ -176,7 +176,7 @@ class WatchedReplacement:
             end = End(ended, "succeeded" if result.state == SUCCESS else "failed", has_result=True)
             return self.record_end(record.sent_at, end)
 
-        if active == ACTIVE and self._now >= record.seen_at + _SEEN_STEP_S:
+        if active == ACTIVE and self._now >= record.seen_at + _SEEN_INTERVAL_S:
             self.record_sent(record.sent_at, ())
         has_stopped = record.is_revoked and self._has_stopped()
         if has_stopped or (active is None and self._is_lost(record)):

@@ -1,18 +1,17 @@
 """Appending and reading the pages of an output stream.
 
-A *stream* is the sequence of values that are emitted for one task with `celeriac.emit`, and a *page* holds the values
-of one write. The state store has no lists, so each page is a key with a number, starting at 0. Several runs may write
-to one stream. Each takes the first free number with `add_if_absent`, so there are no holes, and a reader can stop at
-the first missing page.
+The state store has no lists, so each page is a key with a number, starting at 0. Several runs may write to one stream.
+Each takes the first free number with `add_if_absent`, so there are no holes, and a reader can stop at the first missing
+page.
 
-Pages are never changed. To take back the values of work that is repeated or dropped, a writer appends a *withdrawal*.
-It names that work by its *scope*, such as a task or one step of it, and readers then discard its values (`rules.py`).
+Pages are never changed. To take back the values of work that is repeated or dropped, a writer appends a withdrawal, and
+readers then discard them (`rules.py`).
 
 The keys of the pages do not contain the task's id, but a random name that ``stream:ID`` holds. That name expires before
 the pages do. If the id is used again later, its stream gets a new name, and no remaining page of the old one joins it.
 
 In an app that signs or encrypts, a page is sealed for its task and its number, so that it is refused anywhere else. A
-page that is refused appears as a *gap*, which tells readers that values are missing.
+page that is refused appears as a gap.
 """
 
 from __future__ import annotations
@@ -71,15 +70,15 @@ class Pages:
         # The page that exceeds `bytes_max` is still stored, but with the gap "limit", after which no page is added.
         while self._last is None or self._last.gap != "limit":
             stream_bytes = page_bytes + (0 if self._last is None else self._last.stream_bytes)
-            placed_page = replace(
+            counted_page = replace(
                 page, stream_bytes=stream_bytes, gap="limit" if stream_bytes > bytes_max else page.gap
             )
-            data = msgspec.msgpack.encode(placed_page)
+            data = msgspec.msgpack.encode(counted_page)
 
             # A page that is already there with the same content is this one, from a write whose reply was lost.
             if self._add(data, ttl_s, is_encrypted=page.is_encrypted) or self._get([self._count])[0] == data:
                 self._count += 1
-                self._last = placed_page
+                self._last = counted_page
                 return
             self._seek_end()
 
@@ -180,9 +179,9 @@ class StoredPages(Pages):
         while self._read_name() is None:
             self._store.add_if_absent(self._key, os.urandom(_NAME_BYTES), ttl_s)
         sealing = sealing_of(self._app.conf, is_encrypted)
-        place = self._purpose(self._count)
-        require_key(sealing, place, self._last_read)
-        return self._store.add_if_absent(self._page_key(self._count), seal(sealing, place, data), ttl_s)
+        purpose = self._purpose(self._count)
+        require_key(sealing, purpose, self._last_read)
+        return self._store.add_if_absent(self._page_key(self._count), seal(sealing, purpose, data), ttl_s)
 
     def _read_name(self) -> bytes | None:
         if self._name is None:

@@ -1,10 +1,9 @@
 """Sending an event to a durable task.
 
-An *event* is a named value for one task, which reads it with `durable.wait_for`. It is added to the *mailbox*, the list
-of unread events in the task's journal in the state store. It stays there until a wait reads it, so it may arrive before
-the task waits for it. If the task is already waiting for it, the sender also publishes a *wakeup*, a message that runs
-the task again. An event that is sent in a database transaction must take effect only if that commits. It is therefore
-sent as a message for the built-in task ``celery.notify``, and a worker adds it.
+An event is added to the mailbox in the task's journal. It stays there until `durable.wait_for` reads it, so it may
+arrive before the task waits for it. If the task is already waiting for it, the sender also publishes a wakeup. An event
+that is sent in a database transaction must take effect only if that commits. It is therefore sent as a message for the
+built-in task ``celery.notify``, and a worker adds it.
 
 That message may wait behind a backlog, or for a worker, until the deadline of the wait has passed. Its row in the broker
 is the proof that the event was committed, so a wait looks for such *undelivered* events before it times out. The ids of
@@ -40,11 +39,11 @@ from celeriac._features.durable.journals.store import StoredJournal, find_stored
 from celeriac._features.durable.rules import Event, Journal
 from celeriac._settings.serializers import accepted_content, sealing_of
 
-_PLACE = ("event",)
-"""The label for which an event is sealed, that is, signed or encrypted if the app does that.
+_PURPOSE = ("event",)
+"""The purpose for which an event is sealed, if the app signs or encrypts.
 
-A label keeps sealed data from being used elsewhere. One is enough for all events, because the data names the recipient.
-The event is sealed by itself, so the message that carries it need not be encrypted.
+A purpose keeps sealed data from being used elsewhere. One is enough for all events, because the data names the
+recipient. The event is sealed by itself, so the message that carries it need not be encrypted.
 """
 _SERIAL_END = 10**12
 """The id of an event's message ends in a random number below this."""
@@ -105,7 +104,7 @@ def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) 
         return False
 
     app = stored.app
-    sealed = seal(sealing_of(app.conf, stored.encrypts), _PLACE, msgspec.msgpack.encode((recipient, event)))
+    sealed = seal(sealing_of(app.conf, stored.encrypts), _PURPOSE, msgspec.msgpack.encode((recipient, event)))
     event_text = base64.b64encode(sealed).decode("ascii")
 
     queue = stored.journal.queue or recipient.queue or _queue_of(app, recipient.task)
@@ -203,5 +202,5 @@ def _event_in(app: AppLike, message: Message) -> tuple[Recipient, Event] | None:
 
 
 def _decode_event(app: AppLike, event_text: str) -> tuple[Recipient, Event]:
-    data = unseal(sealing_of(app.conf), _PLACE, base64.b64decode(event_text))
+    data = unseal(sealing_of(app.conf), _PURPOSE, base64.b64decode(event_text))
     return msgspec.msgpack.decode(data, type=tuple[Recipient, Event])

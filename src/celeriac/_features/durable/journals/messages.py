@@ -1,12 +1,9 @@
 """Finding out what the messages in a queue mean for their durable tasks, without running them.
 
-A durable task that waits ends its run, and goes on with a later message, a *continuation*. That is either the *timer*,
-which is sent with a delay, or a *wakeup*, which is sent when the wait ends early. The task's *journal* in the state
-store says which message may run it, and `rules.admit` gives the verdict for one message, its *admission*.
-
-A wait that ends early, for example because its event has arrived, leaves its timer in the queue until that is due. Such
-a timer is *spent*, and a worker will discard it. Operators should not see it as a waiting task, and deleting it must
-not end the task. This module compares messages with their journals by the same rules as a worker, and writes nothing.
+A wait that ends early, for example because its event has arrived, leaves its timer in the queue until that is due. A
+worker will discard such a spent timer. Operators should not see it as a waiting task, and deleting it must not end the
+task. This module compares messages with their journals by the same rules as a worker (`rules.admit`), and writes
+nothing.
 """
 
 from __future__ import annotations
@@ -22,7 +19,7 @@ from celeriac._core.model.message import Message, PeekedMessage
 from celeriac._core.wire.headers import decode_mapping
 from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal, journals_of
-from celeriac._features.durable.rules import Admission, Claimant
+from celeriac._features.durable.rules import Admission, Applicant
 
 V = TypeVar("V", bound=PeekedMessage)
 
@@ -76,22 +73,23 @@ class DurableMessages:
             admission, stored = self._admit(message)
             if stored is None or admission not in _CARRYING or stored in journals:
                 continue
-            # A journal has an owner from the task's first run on, and is over once the body can never run again.
-            if stored.journal.owner is not None and not stored.journal.is_over:
+            # A journal has a current message from the task's first run on, and is over once the body can never run
+            # again.
+            if stored.journal.current_message is not None and not stored.journal.is_over:
                 journals.append(stored)
         return journals
 
     def _admit(self, message: Message) -> tuple[Admission | None, StoredJournal | None]:
         """Return what a worker would do with a message, and its journal, if that is known."""
-        claimant = _claimant_of(message)
-        if claimant is not None:
+        applicant = _applicant_of(message)
+        if applicant is not None:
             for stored in self._journals.get(message.id, ()):
-                if rules.is_journal_of(stored.journal, claimant):
-                    return rules.admit(stored.journal, claimant, self._now), stored
+                if rules.is_journal_of(stored.journal, applicant):
+                    return rules.admit(stored.journal, applicant, self._now), stored
         return None, None
 
 
-def _claimant_of(message: Message) -> Claimant | None:
+def _applicant_of(message: Message) -> Applicant | None:
     """Read a message without its body, which may be pickled or encrypted. Return None if it is malformed."""
     try:
         headers = decode_mapping("headers", message.headers)
@@ -100,7 +98,7 @@ def _claimant_of(message: Message) -> Claimant | None:
         return None
 
     nesting = headers.get("replaced_task_nesting")
-    return Claimant(
+    return Applicant(
         task=message.task,
         queue=message.queue,
         nesting=nesting if isinstance(nesting, int) else 0,
