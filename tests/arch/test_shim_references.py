@@ -24,7 +24,7 @@ attributes = runpy.run_path(str(SHIM / "_refused.py"))["attributes"]
 INTERNALS = {
     "celeriac:AsyncResult": "_app _final _meta _wait",
     "celeriac:Celeriac": "_config_source _task_from_function _tasks",
-    "celeriac:Signature": "_by_kind base_kind node set_node wrap_node",
+    "celeriac:Signature": "_by_kind base_kind expression set_expression wrap_expression",
     "celeriac:Task": "_celeriac",
     "celeriac.app.internals:AppInternals": "follows_celery load_tasks make_backend prepare_settings register worker_config",
     "celeriac.app.task_internals:TaskInternals": """bind_on_use call_through check_arguments checks_arguments

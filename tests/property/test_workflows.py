@@ -40,4 +40,4 @@ def test_a_workflow_survives_its_form_on_the_wire(size, seed):
         built = bench.build(grown(random.Random(seed), size))
     finally:
         bench.app.close()
-    assert expression_of(mapping_of(built.node)) == built.node
+    assert expression_of(mapping_of(built.expression)) == built.expression

@@ -82,7 +82,7 @@ def _read_secret(conf: Settings) -> bytes:
 
     shields.mine.enter()  # a time limit must not interrupt the store's connection
     try:
-        return _shared_secret(cast("AppLike", conf.owner)._celeriac.state_store.open("the digests of keys"), keys)
+        return _shared_secret(cast("AppLike", conf.bound_app)._celeriac.state_store.open("the digests of keys"), keys)
     except BackendUnavailable as exc:
         raise BrokerUnavailable(f"cannot read the secret for the digests of keys: {exc}") from exc
     except ImproperlyConfigured as exc:

@@ -4,7 +4,7 @@ A program that sends tasks, a worker and a test need the same formats and the sa
 below all three. It knows no app, no adapter and no module of `_features/`: it reaches a store only through the *ports*,
 which are the base classes that adapters implement. Applications never import it.
 
-Read `model/message.py` and `model/ports/broker.py` first, and then `engine/step.py`.
+Read `model/message.py` and `model/ports/broker.py` first, and then `engine/handling.py`.
 
 The packages
 ------------

@@ -53,7 +53,7 @@ class Settings(MutableMapping[str, Any]):
     """
 
     _load: Callable[[], Mapping[str, Any]]
-    owner: object
+    bound_app: object
     """The app that has these settings, if any."""
 
     def __init__(
@@ -61,11 +61,11 @@ class Settings(MutableMapping[str, Any]):
         changes: Mapping[str, Any],
         load: Callable[[], Mapping[str, Any]],
         on_loaded: Callable[[], object] | None = None,
-        owner: object = None,
+        bound_app: object = None,
     ) -> None:
         # An assignment to an attribute would make a setting, so the object's own state is written to its dictionary.
         own = self.__dict__
-        own["owner"] = owner
+        own["bound_app"] = bound_app
         own["_on_loaded"] = on_loaded
         own["_load"] = load
         own["_source"] = None  # the loaded configuration; None before the first read, and after `reload` or `expire`
@@ -127,7 +127,7 @@ class Settings(MutableMapping[str, Any]):
 
         # With a namespace, settings are stored without their prefix and in lowercase. A program may still ask for one
         # as it has written it, such as CELERY_MY_OPTION or MY_OPTION.
-        namespace = getattr(self.owner, "namespace", None)
+        namespace = getattr(self.bound_app, "namespace", None)
         if namespace and key.startswith(prefix := f"{namespace.rstrip('_')}_"):
             return self[key.removeprefix(prefix).lower()]
         if namespace and (key.lower() in source or key.lower() in self.changes):

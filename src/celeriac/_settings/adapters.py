@@ -182,7 +182,7 @@ def broker_traits(conf: Settings, for_writing: bool = False) -> type[Broker]:
 def broker_url(conf: Settings, for_writing: bool = False) -> str:
     """Return the broker URL for consuming or, with `for_writing`, for publishing, without the name of a class."""
     _, url = _configured_broker(conf, for_writing)
-    if ";" in url:  # sentinels, cluster nodes or a failover list
+    if ";" in url:  # sentinels, cluster servers or a failover list
         validate_broker_url(url)  # the semicolon may be part of a password or a connection string
         cls = broker_class(conf, for_writing)
         if cls is not Broker and not cls.takes_several_urls:
@@ -393,7 +393,7 @@ def make_backend(conf: Settings, cls: type | None = None, **overrides: Any) -> B
     url = backend_url(conf)
     options = {**backend_options(conf, url), **overrides}
     aliases = (conf["override_backends"] or {}) if cls is None else {parse_url(url).scheme: cls}
-    backend = open_backend_class(url, options, aliases, conf.owner)
+    backend = open_backend_class(url, options, aliases, conf.bound_app)
     if cls is None:
         conf.warn_once(_ineffective_for_backend(conf))
     return backend
@@ -440,7 +440,7 @@ def make_store(conf: Settings, url: Any) -> Backend | None:
         **_inherited_replicas(conf, url, {}),
         "bucket_in_url": True,
     }
-    store = open_backend_class(url, options, conf["override_backends"] or {}, conf.owner)
+    store = open_backend_class(url, options, conf["override_backends"] or {}, conf.bound_app)
     if backend_row(url).name and (store is None or store.user_backend() is not None):
         return open_built_in_backend(url, options)  # a class that is written for Celery holds only results
     return store
@@ -575,7 +575,7 @@ def _inherited_tls(conf: Settings, url: Any) -> dict[str, Any]:
 
 
 class _RedisServer(NamedTuple):
-    """What the settings say about one Redis, which may have several nodes or sentinels."""
+    """What the settings say about one Redis, which may have several servers or sentinels."""
 
     endpoints: frozenset[tuple[str, int]]
     master_name: str
@@ -724,7 +724,7 @@ def _redis_backend_options(conf: Settings) -> dict[str, Any]:
         broker = conf["broker_transport_options"]
         options |= {name: value for name, value in broker.items() if name in _CONNECTION_OPTIONS}
         if (is_rpc or broker.get("cluster")) and "global_keyprefix" in broker:
-            # Replies belong to the broker's keys. On a cluster, the prefix's hash tag selects the node of all keys.
+            # Replies belong to the broker's keys. On a cluster, the prefix's hash tag selects the server of all keys.
             options["global_keyprefix"] = broker["global_keyprefix"]
     return options | {name: conf[setting] for setting, name in _REDIS_SETTINGS.items() if conf[setting] is not None}
 

@@ -1,10 +1,12 @@
 """Notice of changes to Django's settings, which tests make after an app has read them. It does not import Django.
 
 Django's signal ``setting_changed`` is not sent for a deleted setting, a plain assignment or a mock. All of those, and
-``override_settings`` too, assign or delete an attribute of ``django.conf.settings``, so these two operations are watched.
+``override_settings`` too, assign or delete an attribute of ``django.conf.settings``, so these two operations are
+watched.
 
-From version 6.1 on, Django warns of an assignment to a deprecated setting unless the calling frame is its own. A wrapper
-around its methods would be that frame, so ours are in a base class, which Django's methods call after that check.
+From version 6.1 on, Django warns of an assignment to a deprecated setting unless the calling frame is its own. A
+wrapper around its methods would be that frame, so ours are in a base class, which Django's methods call after that
+check.
 """
 
 from __future__ import annotations
@@ -73,8 +75,8 @@ def _report_change(settings: object, on_change: Callable[[object, set[str]], Non
 
 
 def _values(settings: object) -> dict[str, object]:
-    holder = vars(settings).get("_wrapped")  # reading through `settings` would load them, and may warn or raise
-    return {key: getattr(holder, key, _MISSING) for key in dir(holder) if key.isupper()}
+    wrapped = vars(settings).get("_wrapped")  # reading through `settings` would load them, and may warn or raise
+    return {key: getattr(wrapped, key, _MISSING) for key in dir(wrapped) if key.isupper()}
 
 
 def setting_names(keys: Iterable[str], namespace: str | None) -> set[str]:

@@ -80,8 +80,8 @@ class Schedules:
     that take a name raise `EntryNotFound` if there is no such entry. Only the default scheduler follows these changes.
     With message signing, changes are signed, and stored entries without a trusted signature are refused.
 
-    With the broker ``django://``, a change inside ``atomic()`` is validated at the call, and takes effect with the commit.
-    Until then, only the calls in that transaction see it.
+    With the broker ``django://``, a change inside ``atomic()`` is validated at the call, and takes effect with the
+    commit. Until then, only the calls in that transaction see it.
     """
 
     def __init__(self, app: AppLike) -> None:
@@ -107,7 +107,7 @@ class Schedules:
             InvalidEntry: The entry is invalid.
         """
         entry, stored = self._find_entry(name)
-        record = self._runs_of(name).nearest(entry, self._store.run_owner(stored))
+        record = self._runs_of(name).nearest(entry, self._store.app_of_runs(stored))
         return self._coming(entry, stored, record, count)
 
     def add(
@@ -246,7 +246,7 @@ class Schedules:
             BrokerUnavailable: The broker cannot be reached.
         """
         entry, stored = self._find_entry(name)
-        key = self._runs_of(name).nearest_key(entry, self._store.run_owner(stored))
+        key = self._runs_of(name).nearest_key(entry, self._store.app_of_runs(stored))
         zone = getattr(entry.schedule, "tz", None) or BaseSchedule(app=self._app).tz
         due_at = datetime.fromtimestamp(self._app._celeriac.times.wall(), zone)
         options = tick_options(self._store, entry, key, DueRun(new_id(), due_at))
@@ -305,11 +305,11 @@ class Schedules:
         This app may only serve as a console, while an app with another name runs the scheduler.
         """
         runs = RunIndex(self._store.runs.read())
-        owner = self._store.run_owner(None)
+        app_name = self._store.app_of_runs(None)
         entries = [info.entry for info in self.list() if info.source != "store" and info.entry is not None]
         if not entries:  # any scheduler sends the stored ones
             return {self._store.last_scheduler()}
-        records = filter(None, (runs.nearest(entry, owner) for entry in entries))
+        records = filter(None, (runs.nearest(entry, app_name) for entry in entries))
         return {record.declared_by or "" for record in records}
 
     def close(self) -> None:
@@ -454,7 +454,7 @@ class Schedules:
         except Exception as exc:  # noqa: BLE001 - one entry must not hide the others
             return EntryInfo(name, source, None, str(exc))
 
-        record = runs.nearest(entry, self._store.run_owner(stored))
+        record = runs.nearest(entry, self._store.app_of_runs(stored))
         try:
             coming = self._coming(entry, stored, record, 1) if entry.enabled else []
             overdue = self._overdue(entry, stored, record)

@@ -96,12 +96,12 @@ def _make_zone(key: str, _from_cache: bool) -> ZoneInfo:
     return ZoneInfo(key)
 
 
-def _get_attribute(owner: object, _name: str) -> Callable[..., object]:
+def _get_attribute(target: object, _name: str) -> Callable[..., object]:
     """Stand in for `getattr`, which a pickled `ZoneInfo` uses to find the method of its class that rebuilds it.
 
-    `_GLOBALS` has replaced that class with `_make_zone`, so `_make_zone` arrives as `owner`, and is the method too.
+    `_GLOBALS` has replaced that class with `_make_zone`, so `_make_zone` arrives as `target`, and is the method too.
     """
-    return _make_zone if owner is _make_zone else _Placeholder
+    return _make_zone if target is _make_zone else _Placeholder
 
 
 _GLOBALS: Mapping[str, object] = {

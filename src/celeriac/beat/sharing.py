@@ -18,7 +18,7 @@ _APP_SEPARATOR = "\n\n"
 class RunIndex:
     """Rows of the table of runs, by entry.
 
-    The argument `owner` of its methods is the result of `ScheduleStore.run_owner`.
+    The argument `app_name` of its methods is the result of `ScheduleStore.app_of_runs`.
     """
 
     def __init__(self, records: Mapping[str, RunRecord]) -> None:
@@ -29,27 +29,27 @@ class RunIndex:
             if separator:
                 self._further_keys.setdefault(first_key, []).append(key)
 
-    def own_key(self, entry: PeriodicEntry, owner: str | None) -> str:
+    def own_key(self, entry: PeriodicEntry, app_name: str | None) -> str:
         r"""Return the key under which an app records the runs of an entry.
 
         That is ``"nightly\nshop.report"`` for the first app, and ``"nightly\nshop.report\n\nadmin"`` for a further
         one that is named ``admin``.
         """
         first_key = run_key(entry)
-        if owner is None:
+        if app_name is None:
             return first_key
-        further_key = f"{first_key}{_APP_SEPARATOR}{owner}"
-        if further_key in self._records or is_foreign(self._records.get(first_key), owner):
+        further_key = f"{first_key}{_APP_SEPARATOR}{app_name}"
+        if further_key in self._records or is_foreign(self._records.get(first_key), app_name):
             return further_key
         return first_key
 
-    def nearest_key(self, entry: PeriodicEntry, owner: str | None) -> str:
+    def nearest_key(self, entry: PeriodicEntry, app_name: str | None) -> str:
         """Return `own_key` or, if another app sends the runs instead, the key of the one that is furthest ahead.
 
         An app without a record may have been renamed, or be a client of the app that runs the scheduler. One that has
         not moved since another continued from it has got its old name back.
         """
-        own_key = self.own_key(entry, owner)
+        own_key = self.own_key(entry, app_name)
         keys = (own_key, run_key(entry), *self._further_keys.get(run_key(entry), ()))
         records = {key: self._records[key] for key in keys if key in self._records}
         inherited_cursors = {record.inherited_cursor for key, record in records.items() if key != own_key}
@@ -57,18 +57,18 @@ class RunIndex:
             return own_key
         return max(records, key=lambda key: records[key].cursor, default=own_key)
 
-    def predecessor(self, entry: PeriodicEntry, owner: str | None) -> RunRecord | None:
+    def predecessor(self, entry: PeriodicEntry, app_name: str | None) -> RunRecord | None:
         """Return the record under `nearest_key` if it is that of another app."""
-        key = self.nearest_key(entry, owner)
-        return None if key == self.own_key(entry, owner) else self._records[key]
+        key = self.nearest_key(entry, app_name)
+        return None if key == self.own_key(entry, app_name) else self._records[key]
 
-    def nearest(self, entry: PeriodicEntry, owner: str | None) -> RunRecord | None:
+    def nearest(self, entry: PeriodicEntry, app_name: str | None) -> RunRecord | None:
         """Return the record under `nearest_key`."""
-        return self._records.get(self.nearest_key(entry, owner))
+        return self._records.get(self.nearest_key(entry, app_name))
 
 
-def is_foreign(record: RunRecord | None, owner: str | None) -> bool:
+def is_foreign(record: RunRecord | None, app_name: str | None) -> bool:
     """Return whether a record is that of another app which declares the same entry."""
-    if record is None or record.declared_by is None or owner is None:
+    if record is None or record.declared_by is None or app_name is None:
         return False
-    return record.declared_by != owner
+    return record.declared_by != app_name

@@ -8,8 +8,8 @@ Each table maps names to *rows*, and is spread over a fixed number of keys, the 
 needs no scan, and recording the runs of thousands of entries takes few writes.
 
 An app that signs or encrypts its messages *seals* the fields of a stored entry: it signs or encrypts them together with
-their *place*, a tuple that says which row they belong to. Without a key, nobody can change them or move them to another
-row.
+their *purpose*, a tuple that says which row they belong to. Without a key, nobody can change them or move them to
+another row.
 """
 
 from __future__ import annotations
@@ -237,7 +237,7 @@ class ScheduleStore:
         """
         return (self.app.main or "") if stored is None or stored.is_override else None
 
-    def run_owner(self, stored: StoredEntry | None) -> str | None:
+    def app_of_runs(self, stored: StoredEntry | None) -> str | None:
         """Return this app's name if it keeps its own record of an entry's runs, or None if all apps share one record.
 
         Apps that use one store may declare the same entry. Each then sends its own runs, unless `beat_namespace` is

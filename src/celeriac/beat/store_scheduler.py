@@ -103,7 +103,7 @@ class _Active(Struct, eq=False):
     fingerprint: int
     declared_by: str | None
     """See `RunRecord.declared_by`. It is None for a stored entry."""
-    owner: str | None
+    app_name: str | None
     """The app that has its own runs of the entry, or None if all apps share them."""
     since: float
     """The POSIX time of its last change in the store or of its last run on Celery, or 0."""
@@ -130,8 +130,8 @@ class _Check(NamedTuple):
     active: _Active
 
 
-class _Step(Struct):
-    """The plan for one entry under the lock: the runs to send, and the progress to record. It is no workflow step."""
+class _EntryPlan(Struct):
+    """The plan for one entry under the lock: the runs to send, and the progress to record."""
 
     active: _Active
     cursor: float
@@ -243,7 +243,7 @@ class StoreScheduler(Scheduler):
 
         actives = {name: active for name, active in self._active.items() if name not in self._changed}
         for active in self._load_changed(runs):
-            record = runs.nearest(active.entry, active.owner)
+            record = runs.nearest(active.entry, active.app_name)
             active.cursor = cursor_of(active.entry, record, active.fingerprint, active.since, now)
             actives[active.entry.name] = active
 
@@ -392,13 +392,13 @@ class StoreScheduler(Scheduler):
 
         def adopt(key: str, record: RunRecord | None) -> RunRecord | None:
             active = loaded[key]
-            if is_foreign(record, active.owner):  # another app has just taken the key
+            if is_foreign(record, active.app_name):  # another app has just taken the key
                 contested_keys.add(key)
                 return record
 
             # The predecessor is the record of another app that has sent this entry so far, for example this app under
             # an earlier name. The entry then continues from that record's cursor.
-            predecessor = runs.predecessor(active.entry, active.owner)
+            predecessor = runs.predecessor(active.entry, active.app_name)
             active.cursor = cursor_of(active.entry, predecessor or record, active.fingerprint, active.since, now)
             record = record or RunRecord(active.cursor, active.fingerprint, active.declared_by)
             if predecessor is not None:
@@ -461,14 +461,14 @@ class StoreScheduler(Scheduler):
         if self._celery_file is not None:
             since = max(since, self._celery_file.last_runs.get((name, entry.task), 0.0))
 
-        owner = self.store.run_owner(stored)
+        app_name = self.store.app_of_runs(stored)
         return _Active(
             entry=entry,
-            key=runs.own_key(entry, owner),
+            key=runs.own_key(entry, app_name),
             zone=zone,
             fingerprint=fingerprint,
             declared_by=self.store.declared_by(stored),
-            owner=owner,
+            app_name=app_name,
             since=since,
         )
 
@@ -542,10 +542,10 @@ class StoreScheduler(Scheduler):
         try:
             while self._checks and self._checks[0].at <= now and len(taken) < _BATCH_MAX:
                 taken.append(heapq.heappop(self._checks))
-            steps = self._plan([check.active for check in taken if self._is_current(check.active)], now)
+            entry_plans = self._plan([check.active for check in taken if self._is_current(check.active)], now)
             # Sending comes first: a crash before the record repeats runs with the same ids, and loses none.
-            self._send(steps)
-            self._record(steps, now)
+            self._send(entry_plans)
+            self._record(entry_plans, now)
         except BaseException:
             for check in taken:
                 heapq.heappush(self._checks, check)
@@ -555,18 +555,18 @@ class StoreScheduler(Scheduler):
                 kv.compare_and_set(lock, self._token, None, None)
 
         # Only now do the entries move on. After an error, the same runs are planned again.
-        for step in steps:
-            step.active.cursor = step.cursor
-            self._check_at(step.active, step.check_at)
+        for entry_plan in entry_plans:
+            entry_plan.active.cursor = entry_plan.cursor
+            self._check_at(entry_plan.active, entry_plan.check_at)
         return True
 
-    def _plan(self, due: Sequence[_Active], now: float) -> list[_Step]:
+    def _plan(self, due: Sequence[_Active], now: float) -> list[_EntryPlan]:
         records = self.store.runs.read(active.key for active in due)
         seed = self.store.id_seed()  # not cached, so that schedulers agree again after the store was emptied
 
-        steps = []
+        entry_plans = []
         for active in due:
-            if is_foreign(records.get(active.key), active.owner):
+            if is_foreign(records.get(active.key), active.app_name):
                 # The store was emptied, and another app has taken the key since. Loading the entry again gives it a key
                 # of its own.
                 self._changed.add(active.entry.name)
@@ -577,38 +577,42 @@ class StoreScheduler(Scheduler):
 
             plan = self._plan_times if active.entry.is_predictable else self._ask
             try:
-                steps.append(plan(active, now, seed))
+                entry_plans.append(plan(active, now, seed))
             except Exception:  # noqa: BLE001 - a schedule may be user code
                 text = "Periodic task %r: its schedule raised an error"
                 logger.exception(text, active.entry.name, extra={"action": "beat.entry_failed"})
-                steps.append(_Step(active, active.cursor, runs=[], keep_s=0.0, check_at=now + _BROKEN_RETRY_S))
+                entry_plans.append(
+                    _EntryPlan(active, active.cursor, runs=[], keep_s=0.0, check_at=now + _BROKEN_RETRY_S)
+                )
 
-        self._skip_overlapping([step for step in steps if step.runs and step.active.entry.overlap == "skip"])
-        return steps
+        self._skip_overlapping(
+            [entry_plan for entry_plan in entry_plans if entry_plan.runs and entry_plan.active.entry.overlap == "skip"]
+        )
+        return entry_plans
 
-    def _skip_overlapping(self, steps: Sequence[_Step]) -> None:
+    def _skip_overlapping(self, entry_plans: Sequence[_EntryPlan]) -> None:
         """Leave out the runs of the entries whose previous run is running, or is waiting to go on."""
-        if not steps:
+        if not entry_plans:
             return
-        keys = [overlap_key(self.store, step.active.entry, step.active.key) for step in steps]
+        keys = [overlap_key(self.store, entry_plan.active.entry, entry_plan.active.key) for entry_plan in entry_plans]
         all_keys = [*keys, *map(waiting_key, keys), *map(continued_key, keys)]
         values = dict(zip(all_keys, self.store.kv().get_many(all_keys), strict=True))
 
-        for step, key in zip(steps, keys, strict=True):
+        for entry_plan, key in zip(entry_plans, keys, strict=True):
             run_id = self._unfinished_run(key, values)
             if run_id is None:
                 continue
 
             # With missed="all", the missed runs may be sent in several batches. The unfinished run may be from an
             # earlier batch, and must not cause the other missed runs to be left out.
-            sends_missed = step.active.entry.missed == "all"
-            kept = [run for run in step.runs if sends_missed and run.due_at.timestamp() <= self._running_since]
-            if kept != step.runs:
-                level = logging.INFO if run_id == step.active.blocked_by else logging.WARNING
+            sends_missed = entry_plan.active.entry.missed == "all"
+            kept = [run for run in entry_plan.runs if sends_missed and run.due_at.timestamp() <= self._running_since]
+            if kept != entry_plan.runs:
+                level = logging.INFO if run_id == entry_plan.active.blocked_by else logging.WARNING
                 text = "Periodic task %r is skipped: its run %s has not finished"
-                logger.log(level, text, step.active.entry.name, run_id.decode(), extra={"action": "beat.overlap"})
-                step.runs = kept
-                step.active.blocked_by = run_id
+                logger.log(level, text, entry_plan.active.entry.name, run_id.decode(), extra={"action": "beat.overlap"})
+                entry_plan.runs = kept
+                entry_plan.active.blocked_by = run_id
 
     def _unfinished_run(self, key: str, values: dict[str, bytes | None]) -> bytes | None:
         """Return the id of the run that holds an overlap key, given the stored values of that key and its two others.
@@ -662,7 +666,7 @@ class StoreScheduler(Scheduler):
         self.store.runs.update([active.key], lambda _key, record: record and replace(record, cursor=cursor))
         return cursor
 
-    def _plan_times(self, active: _Active, now: float, seed: str) -> _Step:
+    def _plan_times(self, active: _Active, now: float, seed: str) -> _EntryPlan:
         """Plan an entry whose schedule gives its due times. The id of each run derives from its due time."""
         entry = active.entry
         deadline_s = active.entry.deadline_s
@@ -687,66 +691,70 @@ class StoreScheduler(Scheduler):
         keep_s = inf if check_at is None else 2 * (check_at - plan.cursor) + catch_up_s
 
         runs = [DueRun(tick_id(seed, active.key, at), moment_at(at, active.zone)) for at in plan.due]
-        return _Step(active, plan.cursor, runs, keep_s, check_at)
+        return _EntryPlan(active, plan.cursor, runs, keep_s, check_at)
 
-    def _ask(self, active: _Active, now: float, seed: str) -> _Step:
+    def _ask(self, active: _Active, now: float, seed: str) -> _EntryPlan:
         """Plan an entry whose schedule only answers `is_due`. The id of its run derives from the previous run."""
         is_due, next_s = active.entry.schedule.is_due(datetime.fromtimestamp(active.cursor, active.zone))
         check_at = now + max(self.max_interval if next_s is None else min(next_s, self.max_interval), CHECK_MIN_S)
         if not is_due:
-            return _Step(active, active.cursor, runs=[], keep_s=0.0, check_at=check_at)
+            return _EntryPlan(active, active.cursor, runs=[], keep_s=0.0, check_at=check_at)
         # The schedule has read the clock after `now`, and must not find the same run due again.
         ran_at = self.app._celeriac.times.wall()
         run = DueRun(tick_id(seed, active.key, active.cursor), moment_at(ran_at, active.zone))
-        return _Step(active, ran_at, runs=[run], keep_s=_DAY_S, check_at=check_at)
+        return _EntryPlan(active, ran_at, runs=[run], keep_s=_DAY_S, check_at=check_at)
 
-    def _record(self, steps: Iterable[_Step], now: float) -> None:
-        moved = {step.active.key: step for step in steps if step.cursor != step.active.cursor}
+    def _record(self, entry_plans: Iterable[_EntryPlan], now: float) -> None:
+        moved = {
+            entry_plan.active.key: entry_plan
+            for entry_plan in entry_plans
+            if entry_plan.cursor != entry_plan.active.cursor
+        }
 
         def advance(key: str, record: RunRecord | None) -> RunRecord:
-            step = moved[key]
-            record = record or RunRecord(0.0, step.active.fingerprint, step.active.declared_by)
+            entry_plan = moved[key]
+            record = record or RunRecord(0.0, entry_plan.active.fingerprint, entry_plan.active.declared_by)
 
-            if record.cursor >= step.cursor:  # this scheduler has lost its lease, and another one was faster
+            if record.cursor >= entry_plan.cursor:  # this scheduler has lost its lease, and another one was faster
                 return record
-            if not step.runs:
-                return replace(record, cursor=step.cursor)
+            if not entry_plan.runs:
+                return replace(record, cursor=entry_plan.cursor)
 
-            count = record.count + len(step.runs)
-            task_id = step.active.entry.task_id or step.runs[-1].id
-            return replace(record, cursor=step.cursor, count=count, last_run_at=now, last_task_id=task_id)
+            count = record.count + len(entry_plan.runs)
+            task_id = entry_plan.active.entry.task_id or entry_plan.runs[-1].id
+            return replace(record, cursor=entry_plan.cursor, count=count, last_run_at=now, last_task_id=task_id)
 
         if moved:
             self.store.runs.update(moved, advance)
 
     # Sending
 
-    def _send(self, steps: Sequence[_Step]) -> None:
+    def _send(self, entry_plans: Sequence[_EntryPlan]) -> None:
         """Publish the runs together. Raises if the broker is unavailable; a run that it rejects is logged."""
         try:
             with self.app._celeriac.batch():
-                for step in steps:
-                    self._apply(step)
+                for entry_plan in entry_plans:
+                    self._apply(entry_plan)
         except BrokerRejected:
             # One rejected run fails the whole batch, so each entry is sent again in a batch of its own.
-            for step in steps:
+            for entry_plan in entry_plans:
                 try:
                     with self.app._celeriac.batch():
-                        self._apply(step)
+                        self._apply(entry_plan)
                 except BrokerRejected as exc:
                     text = "Periodic task %r was rejected by the broker: %s"
-                    logger.error(text, step.active.entry.name, exc, extra={"action": "beat.not_sent"})
+                    logger.error(text, entry_plan.active.entry.name, exc, extra={"action": "beat.not_sent"})
 
-        if any(step.runs for step in steps):
+        if any(entry_plan.runs for entry_plan in entry_plans):
             self._report.clear("beat.unavailable")
 
-    def _apply(self, step: _Step) -> None:
-        entry = step.active.entry
-        for run in step.runs:
-            options = tick_options(self.store, entry, step.active.key, run, step.keep_s, entry.jitter_s)
+    def _apply(self, entry_plan: _EntryPlan) -> None:
+        entry = entry_plan.active.entry
+        for run in entry_plan.runs:
+            options = tick_options(self.store, entry, entry_plan.active.key, run, entry_plan.keep_s, entry.jitter_s)
             self._send_error = None
             # Through `apply_entry`, which subclasses and monitoring libraries wrap.
-            self.apply_entry(self._as_schedule_entry(step.active, options))
+            self.apply_entry(self._as_schedule_entry(entry_plan.active, options))
             if self._send_error is not None:
                 raise self._send_error
 

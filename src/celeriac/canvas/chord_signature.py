@@ -1,11 +1,11 @@
 """The `chord` primitive: parallel tasks followed by one task that receives all their results.
 
-A signature keeps its contents in `stored_expression`, an immutable tree of *nodes* (unrelated to the node of a worker). Its
-`linked_sources` are the signatures that it was built from, whose later changes still apply to it.
+A signature keeps its contents in `stored_expression`, an immutable tree of *expressions* (unrelated to the expression
+of a worker). Its `linked_sources` are the signatures that it was built from, whose later changes still apply to it.
 
-A chord is *lazy* if its header was given as an iterator. It then has no `stored_expression` at first, so that `apply_async`
-can send the members while they are generated. Any other use of the node goes through `chord.__getattr__`, which reads
-the whole iterator and makes the chord an ordinary one.
+A chord is *lazy* if its header was given as an iterator. It then has no `stored_expression` at first, so that
+`apply_async` can send the members while they are generated. Any other use of the expression goes through
+`chord.__getattr__`, which reads the whole iterator and makes the chord an ordinary one.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class chord(Signature[R], expression=Chord):  # noqa: N801 - Celery's public nam
     if not TYPE_CHECKING:  # a type checker would accept every attribute
 
         def __getattr__(self, name: str) -> Any:
-            """Read the rest of a generated header when anything other than sending needs the node."""
+            """Read the rest of a generated header when anything other than sending needs the expression."""
             if name == "_lazy":
                 return None
             if name != "stored_expression" or self._lazy is None:
@@ -138,7 +138,7 @@ class chord(Signature[R], expression=Chord):  # noqa: N801 - Celery's public nam
         )
         if self._lazy is not None:
             _, source = self._lazy
-            # The copy is lazy too. Without `stored_expression`, `__getattr__` reads the header if anything needs the node.
+            # The copy is lazy too. Without `stored_expression`, `__getattr__` reads the header when it is needed.
             chosen._lazy = (copy(chosen), source)  # noqa: SLF001 - same class
             del chosen.stored_expression
         return chosen.apply_async(**options)

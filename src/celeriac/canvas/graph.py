@@ -9,10 +9,10 @@ from celeriac._core.wire.saferepr import saferepr
 from celeriac.utils.graph import Arrow, Drawing
 
 
-def draw_workflow(node: Expression) -> Drawing:
+def draw_workflow(expression: Expression) -> Drawing:
     """Return a drawing with a box for each task and an arrow from each task that it waits for."""
     builder = _GraphBuilder()
-    builder.draw(node, [])
+    builder.draw(expression, [])
     return Drawing(builder.boxes, builder.arrows)
 
 
@@ -21,21 +21,21 @@ class _GraphBuilder:
         self.boxes: list[str] = []
         self.arrows: list[Arrow] = []
 
-    def draw(self, node: Expression, before: Sequence[int], label: str = "") -> list[int]:
-        """Add the node after the boxes in `before`, and return the numbers of its last boxes."""
-        if isinstance(node, Leaf):
+    def draw(self, expression: Expression, before: Sequence[int], label: str = "") -> list[int]:
+        """Add the expression after the boxes in `before`, and return the numbers of its last boxes."""
+        if isinstance(expression, Leaf):
             number = len(self.boxes)
-            self.boxes.append(f"{node.task}{saferepr(node.args) if node.args else '()'}")
+            self.boxes.append(f"{expression.task}{saferepr(expression.args) if expression.args else '()'}")
             self.arrows += [Arrow(start, number, label) for start in before]
-            for links, name in ((node.links, "success"), (node.errlinks, "failure")):
+            for links, name in ((expression.links, "success"), (expression.errlinks, "failure")):
                 for link in links:
                     self.draw(link, [number], name)
             return [number]
 
         ends = list(before)
-        if isinstance(node, (Chain, Chord)):
-            for part in parts_of(node):
+        if isinstance(expression, (Chain, Chord)):
+            for part in parts_of(expression):
                 ends = self.draw(part, ends, label)
                 label = ""
             return ends
-        return [end for member in node.members for end in self.draw(member, before, label)] or ends
+        return [end for member in expression.members for end in self.draw(member, before, label)] or ends

@@ -2,10 +2,11 @@
 
 In Celery a signature is a plain dictionary with the keys ``task``, ``args``, ``kwargs``, ``options``, ``subtask_type``
 and ``immutable``, and programs change it in place, as in ``sig.options["queue"] = "slow"``. Here a signature holds an
-immutable *node* instead: a `Leaf` for a single task, or a chain, group or chord of further nodes.
+immutable *expression* instead: a `Leaf` for a single task, or a chain, group or chord of further expressions.
 
-`ExpressionMapping` therefore computes the values from the node when they are read, and builds a new node when one is set. The
-nested dictionaries and lists that it returns are copies that pass their changes back (`ObservedDict`, `ObservedList`).
+`ExpressionMapping` therefore computes the values from the expression when they are read, and builds a new expression
+when one is set. The nested dictionaries and lists that it returns are copies that pass their changes back
+(`ObservedDict`, `ObservedList`).
 """
 
 from __future__ import annotations
@@ -164,7 +165,7 @@ for _name in _DICT_REMOVALS:
     setattr(ObservedDict, _name, partialmethod(ObservedDict._remove, _name))  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
-class _EncoderGuard:
+class _Unserializable:
     """A placeholder that is stored in the underlying dict and cannot be serialized.
 
     Some encoders written in C bypass the methods of a dict subclass. The placeholder makes them fail instead of writing
@@ -174,13 +175,13 @@ class _EncoderGuard:
     __slots__ = ()
 
 
-_ENCODER_GUARD = _EncoderGuard()
+_UNSERIALIZABLE = _Unserializable()
 
 
 class ExpressionMapping(LinkedExpression):
-    """A dictionary view of a workflow node, in its serialized form.
+    """A dictionary view of a workflow expression, in its serialized form.
 
-    The six keys are fixed. Setting a value updates the node: ``sig["args"] = (1, 2)``, ``sig.options["queue"] =
+    The six keys are fixed. Setting a value updates the expression: ``sig["args"] = (1, 2)``, ``sig.options["queue"] =
     "slow"``.
     """
 
@@ -190,9 +191,9 @@ class ExpressionMapping(LinkedExpression):
     """The ``subtask_type`` that the class was registered under, or an empty string."""
 
     def __new__(cls: type[M], *_args: Any, **_kwargs: Any) -> M:  # noqa: PYI019 - typing has Self from 3.11 only
-        """Create an instance whose node is not set yet."""
+        """Create an instance whose expression is not set yet."""
         made = dict.__new__(cls)
-        dict.__setitem__(made, "task", _ENCODER_GUARD)
+        dict.__setitem__(made, "task", _UNSERIALIZABLE)
         made.linked_parts = ()
         made.container = None
         made.linked_sources = ()
@@ -356,11 +357,11 @@ class ExpressionMapping(LinkedExpression):
 
 
 REPAIR_HOOKS: list[Callable[[Any, TypeError], Expression]] = []
-"""The function that returns a node for an invalid signature, if the ``celery`` compatibility package is imported."""
+"""The function that returns an expression for an invalid signature, if the compatibility package is imported."""
 
 
 def as_expression(signature: object) -> Expression:
-    """Return the node of a signature or of its dictionary form.
+    """Return the expression of a signature or of its dictionary form.
 
     Raises:
         TypeError: The value is not a signature.

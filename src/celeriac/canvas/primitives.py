@@ -1,6 +1,7 @@
 """The `chain` and `group` primitives, which are composed of other signatures.
 
-A signature keeps its contents in `stored_expression`, an immutable tree of *nodes* (unrelated to the node of a worker).
+A signature keeps its contents in `stored_expression`, an immutable tree of *expressions* (unrelated to the expression
+of a worker).
 
 A program may change a signature after it has put it into a workflow. In Celery, that changes the workflow too, unless
 Celery has copied the signature. To behave in the same way, a workflow remembers the signatures that Celery would not

@@ -1,11 +1,12 @@
 """Sending of workflows: assign all task ids, then publish the first tasks in one batch.
 
-A workflow arrives here as a *node*, which is unrelated to the node of a worker. It is a `Leaf`, which is a single task,
-or a `Chain`, `Group` or `Chord` of further nodes. To *freeze* a node is to give each of its tasks and groups an id.
+A workflow arrives here as a *expression*, which is unrelated to the expression of a worker. It is a `Leaf`, which is a
+single task, or a `Chain`, `Group` or `Chord` of further expressions. To *freeze* an expression is to give each of its
+tasks and groups an id.
 
-`starts` turns the frozen node into *start actions*: a `SendCall` for each task that can run at once, and a `BeginChord`
-for each chord that has to be registered in the result backend first. The later steps travel inside the messages of the
-first tasks, and workers send them.
+`starts` turns the frozen expression into *start actions*: a `SendCall` for each task that can run at once, and a
+`BeginChord` for each chord that has to be registered in the result backend first. The later steps travel inside the
+messages of the first tasks, and workers send them.
 """
 
 from __future__ import annotations
@@ -460,7 +461,7 @@ def _send(app: AppLike, leaf: Leaf, options: Mapping[str, Any]) -> AsyncResult[A
         resolved = resolve_options_by_name(app, leaf.task) if task is None else task._celeriac.resolved()
         if resolved.own_apply_async or resolved.own_send_task or resolved.names_shadow or resolved.always_eager:
             # User code may look at the linked tasks in the options, and expects signatures there. In all other cases
-            # they stay nodes, which are encoded faster.
+            # they stay expressions, which are encoded faster.
             options = with_signatures(app, options)
     if task is None:
         result = app.send_task(leaf.task, leaf.args, leaf.kwargs, **options)

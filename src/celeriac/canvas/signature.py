@@ -1,7 +1,8 @@
 """The `Signature` class: a task call, possibly with partial arguments, that can be passed around and combined.
 
-A signature holds an immutable *node*, which is unrelated to the node of a worker: a `Leaf` for a single task, or a
-`Chain`, `Group` or `Chord` of further nodes. A method that changes the signature builds a new node for `set_expression`.
+A signature holds an immutable *expression*, which is unrelated to the expression of a worker: a `Leaf` for a single
+task, or a `Chain`, `Group` or `Chord` of further expressions. A method that changes the signature builds a new
+expression for `set_expression`.
 
 In Celery, a change of one signature also shows in the workflows that contain it. `celeriac.canvas.sources` reproduces
 that with two lists. `linked_parts` has the signatures that were obtained from a workflow, as in ``workflow.tasks[0]``.
@@ -101,7 +102,7 @@ class Signature(ExpressionMapping, Generic[R_co]):
     __slots__ = ("__dict__", "__weakref__", "_app")
 
     _class_of: ClassVar[dict[type[Any] | str, type[Signature[Any]]]] = {}
-    """Signature classes by node type, or by the name of the built-in task that they call."""
+    """Signature classes by expression type, or by the name of the built-in task that they call."""
     _by_kind: ClassVar[dict[str, type[Signature[Any]]]] = {}
     """The classes added with `register_type`, by name."""
 
@@ -141,7 +142,7 @@ class Signature(ExpressionMapping, Generic[R_co]):
 
     @classmethod
     def of(cls, expression: Expression, app: AppLike | None = None) -> Signature[Any]:
-        """Return a signature for `expression`, of the class that matches the node's kind."""
+        """Return a signature for `expression`, of the class that matches the expression's kind."""
         kind = expression.task if isinstance(expression, Leaf) else type(expression)
         return Signature._class_of.get(kind, Signature).wrap_expression(expression, app)
 
@@ -558,7 +559,10 @@ def _copied_operands(left: Expression, right: Expression) -> tuple[int, ...]:
 
 
 def _with_options(expression: Expression, options: Mapping[str, Any], *, replace_links: bool = False) -> Expression:
-    """Return the node with `options` applied. Callbacks are added; with `replace_links` they replace a task's own."""
+    """Return the expression with `options` applied.
+
+    Callbacks are added; with `replace_links` they replace a task's own.
+    """
     if not options:
         return expression
 

@@ -1,12 +1,13 @@
-"""How a signature keeps its node up to date with its parts, and with the signatures that it was built from.
+"""How a signature keeps its expression up to date with its parts, and with the signatures that it was built from.
 
 In Celery, signatures are dictionaries that contain each other, so changing one also changes the workflows that contain
-it, except where Celery has made a copy. Here each signature holds an immutable *node*, the tree of its tasks, and this
-module passes the changes on. A *holder* is any signature, whether it is a single task or a workflow.
+it, except where Celery has made a copy. Here each signature holds an immutable *expression*, the tree of its tasks, and
+this module passes the changes on. A *holder* is any signature, whether it is a single task or a workflow.
 
-A *part* is obtained from a workflow, as in ``workflow.tasks[0]``. Changes pass between the two at once, in both directions.
-A *source* was given to a workflow, or linked as a callback. Its changes pass only to the workflow, so one signature can be
-used in many. They are applied when the workflow is next read, so a source needs no reference to its workflows.
+A *part* is obtained from a workflow, as in ``workflow.tasks[0]``. Changes pass between the two at once, in both
+directions. A *source* was given to a workflow, or linked as a callback. Its changes pass only to the workflow, so one
+signature can be used in many. They are applied when the workflow is next read, so a source needs no reference to its
+workflows.
 
 To keep reads cheap, the process has one *revision*, an object that is replaced whenever any source changes. A signature
 remembers the revision at which it was last up to date, and looks at its sources only if the current one differs.
@@ -40,7 +41,7 @@ class LinkedSource(Struct, frozen=True):
 
     signature: LinkedExpression
     expression: Expression
-    """The signature's node when its changes were last applied."""
+    """The signature's expression when its changes were last applied."""
     position: int = 0
     """The number of the workflow's tasks that come before those of the signature."""
     tasks_only: bool = False
@@ -60,7 +61,7 @@ revisions = _Revision()
 
 
 class LinkedExpression(dict[str, Any]):
-    """The holder of a signature's node. It is a dictionary only because signatures are."""
+    """The base of signatures, which keeps the expression. It is a dictionary only because signatures are."""
 
     __slots__ = (
         "container",
@@ -73,7 +74,7 @@ class LinkedExpression(dict[str, Any]):
     )
 
     stored_expression: Expression
-    """The node as of `expression_revision`."""
+    """The expression as of `expression_revision`."""
     expression_revision: object
     linked_parts: tuple[LinkedExpression, ...]
     """The parts that have been handed out."""
@@ -92,20 +93,20 @@ class LinkedExpression(dict[str, Any]):
         return self.stored_expression
 
     def set_expression(self, expression: Expression) -> None:
-        """Replace the node by one with its tasks in the same order. Otherwise use `rearrange`."""
+        """Replace the expression by one with its tasks in the same order. Otherwise use `rearrange`."""
         _store(self, expression)
         if _outermost(self).is_source:
             revisions.latest = object()
 
 
 def rearrange(workflow: LinkedExpression, expression: Expression) -> None:
-    """Replace the node of a workflow by one in which tasks may have been added, removed or moved."""
-    old_expressions = [(holder, holder.expression) for holder in _with_containers(workflow) if holder.linked_sources]
+    """Replace the expression of a workflow by one in which tasks may have been added, removed or moved."""
+    old_expressions = [(each, each.expression) for each in _with_containers(workflow) if each.linked_sources]
     _detach_parts(workflow)
     workflow.set_expression(expression)
-    for holder, old_expression in old_expressions:
-        moves = moved_positions(old_expression, holder.stored_expression)
-        holder.linked_sources = [moved for source in holder.linked_sources for moved in _moved(source, moves)]
+    for signature, old_expression in old_expressions:
+        moves = moved_positions(old_expression, signature.stored_expression)
+        signature.linked_sources = [moved for source in signature.linked_sources for moved in _moved(source, moves)]
 
 
 def _moved(source: LinkedSource, moves: dict[int, int]) -> list[LinkedSource]:
@@ -129,7 +130,7 @@ def sources_of(
 
     Args:
         parts: The signatures or dictionaries that it is built from, in order.
-        expressions: Their nodes.
+        expressions: Their expressions.
         copied: The indexes of the parts that Celery would copy. Such a copy still shares the members of its groups.
         position: The number of tasks before the first of these parts.
     """
@@ -141,10 +142,10 @@ def sources_of(
             # part, only the groups inside it remain sources.
             if index not in copied or type(expression) is Group:
                 sources.append(LinkedSource(part, expression, position, tasks_only=index in copied))
-                holder = part
-                while holder is not None:
-                    holder.is_source = True
-                    holder = holder.container
+                signature = part
+                while signature is not None:
+                    signature.is_source = True
+                    signature = signature.container
             elif part.linked_sources:
                 sources += _group_sources(part, position)
 
@@ -176,7 +177,7 @@ def add_source(workflow: LinkedExpression, part: Any, *, position: int = 0, call
         return
     (source,) = sources_of((part,), (part.expression,))
     outermost = _outermost(workflow)
-    if outermost.is_source and any(holder is outermost for holder in _in_dependency_order(part)):
+    if outermost.is_source and any(signature is outermost for signature in _in_dependency_order(part)):
         return
     source = replace(source, position=position, callback_option=callback_option)
     if not any(known.signature is part and known == source for known in workflow.linked_sources):
@@ -186,16 +187,17 @@ def add_source(workflow: LinkedExpression, part: Any, *, position: int = 0, call
 def _refresh(signature: LinkedExpression) -> None:
     """Apply the changes of all sources on which a signature depends, directly or through other workflows.
 
-    Nodes are immutable, so a source has changed if its signature has another node than the one that was last applied.
+    Expressions are immutable, so a source has changed if its signature has another expression than the one that was
+    last applied.
     """
     revision = revisions.latest
     for outermost in _in_dependency_order(signature, skipped_revision=revision):
-        holders = _with_parts(outermost)
-        for holder in holders:
-            if any(source.signature.stored_expression is not source.expression for source in holder.linked_sources):
-                _apply_changes(holder)
-        for holder in holders:
-            holder.expression_revision = revision
+        signatures = _with_parts(outermost)
+        for each in signatures:
+            if any(source.signature.stored_expression is not source.expression for source in each.linked_sources):
+                _apply_changes(each)
+        for each in signatures:
+            each.expression_revision = revision
     signature.expression_revision = revision
 
 
@@ -212,12 +214,12 @@ def _in_dependency_order(signature: LinkedExpression, skipped_revision: object =
         elif id(outermost) not in visited and outermost.expression_revision is not skipped_revision:
             visited.add(id(outermost))
             stack.append((outermost, True))
-            for holder in _with_parts(outermost):
-                stack += ((_outermost(source.signature), False) for source in holder.linked_sources)
+            for each in _with_parts(outermost):
+                stack += ((_outermost(source.signature), False) for source in each.linked_sources)
 
 
 def _apply_changes(workflow: LinkedExpression) -> None:
-    """Bring the node of a workflow up to date with its own sources, which must be up to date themselves.
+    """Bring the expression of a workflow up to date with its own sources, which must be up to date themselves.
 
     A changed callback is replaced. The changes of any other source are applied task by task, by position. That is
     impossible if the number of its tasks has changed, so such a source is dropped with a warning.
@@ -264,22 +266,22 @@ def _task_changes(source: LinkedSource, new_expression: Expression) -> TaskChang
 
 
 def _store(part: LinkedExpression, expression: Expression) -> None:
-    """Replace a node, and update the linked parts and every containing workflow."""
+    """Replace an expression, and update the linked parts and every containing workflow."""
     _store_with_parts(part, expression)
     while (container := part.container) is not None:
         container.stored_expression = with_part(container.stored_expression, part.part_index, part.stored_expression)
         part = container
 
 
-def _store_with_parts(holder: LinkedExpression, expression: Expression) -> None:
-    holder.stored_expression = expression
-    if not holder.linked_parts:
+def _store_with_parts(signature: LinkedExpression, expression: Expression) -> None:
+    signature.stored_expression = expression
+    if not signature.linked_parts:
         return
     expressions = parts_of(expression)
-    if len(expressions) != len(holder.linked_parts):
-        _detach_parts(holder)
+    if len(expressions) != len(signature.linked_parts):
+        _detach_parts(signature)
         return
-    for part, part_expression in zip(holder.linked_parts, expressions, strict=True):
+    for part, part_expression in zip(signature.linked_parts, expressions, strict=True):
         _store_with_parts(part, part_expression)
 
 
@@ -303,7 +305,7 @@ def _with_containers(part: LinkedExpression | None) -> Iterator[LinkedExpression
 
 
 def _with_parts(workflow: LinkedExpression) -> list[LinkedExpression]:
-    holders = [workflow]
+    signatures = [workflow]
     for part in workflow.linked_parts:
-        holders += _with_parts(part)
-    return holders
+        signatures += _with_parts(part)
+    return signatures

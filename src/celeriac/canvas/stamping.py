@@ -77,11 +77,11 @@ def stamp_expression(
     append: bool,
     given: Headers,
 ) -> Expression:
-    """Return the node with stamps added to all its tasks and their callbacks.
+    """Return the expression with stamps added to all its tasks and their callbacks.
 
     Args:
         expression: The workflow to stamp.
-        to_signature: Converts a node to the signature that the visitor receives.
+        to_signature: Converts an expression to the signature that the visitor receives.
         visitor: Adds stamps for each part. The body of a chord is stamped only if there is a visitor.
         append: Collect repeated values of a stamp in a list, instead of keeping the last one.
         given: The stamps for all tasks.
@@ -97,10 +97,10 @@ class _NullVisitor(StampingVisitor):
 
 
 class _Stamper:
-    """One stamping pass over a workflow, which is a tree of nodes with a `Leaf` for each task.
+    """One stamping pass over a workflow, which is a tree of expressions with a `Leaf` for each task.
 
-    In its methods, `given` has the headers that were collected on the way down to a node, with the names of the stamps
-    among them: ``{"tenant": "acme", "stamped_headers": ["tenant"]}``.
+    In its methods, `given` has the headers that were collected on the way down to an expression, with the names of the
+    stamps among them: ``{"tenant": "acme", "stamped_headers": ["tenant"]}``.
     """
 
     def __init__(
@@ -153,7 +153,7 @@ class _Stamper:
         return self.stamp(expression, given)
 
     def _visit(self, expression: Any, given: Headers, hook: Callable[..., Headers | None]) -> tuple[Any, Headers]:
-        """Call a visitor method. Return the node, which the visitor may have changed, and its stamps."""
+        """Call a visitor method. Return the expression, which the visitor may have changed, and its stamps."""
         sig = self._to_signature(expression)
         added = hook(sig, **given)
         return sig.expression, _add_stamps(given, added or {}, self._append)

@@ -88,7 +88,7 @@ class _Outbox:
         self._cancel_scope = cancel_scope
         self._batch = Batch(app._celeriac.producer, current_batch())
         self._lock = threading.Lock()
-        """Guards the headers, and keeps flushes in order."""
+        """Protects the headers, and keeps flushes in order."""
         self._headers: dict[str, ChordHeader] = {}
         """By group id, the chords that the next flush has to register."""
         self._error: Exception | None = None

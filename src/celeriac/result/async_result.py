@@ -213,15 +213,15 @@ class AsyncResult(ResultBase, Generic[R_co]):
         if disable_sync_subtasks and self._final is None and peek_run() is not None:
             assert_will_not_block()
 
-        follows = follow_parents and propagate
+        follows_parents = follow_parents and propagate
         # If a group comes before this task, `header` watches its members. It polls them during the wait, and `explain`
         # raises the exception of a failed member in place of a ChordError or a timeout.
-        header = watch_header(self) if self.parent is not None and follows else None
+        header = watch_header(self) if self.parent is not None and follows_parents else None
         if header is not None:
             on_interval = header.polling(on_interval)
 
         try:
-            meta = self._final or self._wait(timeout, interval, on_message, on_interval, follows)
+            meta = self._final or self._wait(timeout, interval, on_message, on_interval, follows_parents)
             if meta.status == states.SUCCESS:  # a failure is not cached, because the task may be requeued
                 self._final = meta
             elif propagate:
@@ -268,13 +268,13 @@ class AsyncResult(ResultBase, Generic[R_co]):
         if self._ignored:
             return None  # type: ignore[return-value]
 
-        follows = follow_parents and propagate
-        header = watch_header(self) if self.parent is not None and follows else None
+        follows_parents = follow_parents and propagate
+        header = watch_header(self) if self.parent is not None and follows_parents else None
 
         try:
             meta = self._final
             if meta is None:
-                ending = self._await_end(timeout, on_message, follows)
+                ending = self._await_end(timeout, on_message, follows_parents)
                 if header is None:
                     meta = await ending
                 else:
@@ -408,7 +408,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
         interval_s: float,
         on_message: Callable[[Any], object] | None,
         on_interval: Callable[[], object] | None,
-        follows: bool,
+        follows_parents: bool,
     ) -> ResultMeta:
         """Block until the task has a final record, and return it decoded. Raises TimeoutError.
 
@@ -419,8 +419,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
         if current_batch() is not None:
             self.check_sent()
 
-        followed = self._followed(follows)
-        is_plain_wait = not followed and on_message is None and peek_run() is None
+        parent_ids = self._watched_parent_ids(follows_parents)
+        is_plain_wait = not parent_ids and on_message is None and peek_run() is None
         if is_plain_wait and self.member_of is not None:
             self._read_with_group(*self.member_of)
             if self._final is not None:
@@ -429,9 +429,9 @@ class AsyncResult(ResultBase, Generic[R_co]):
         if is_plain_wait and self._sent:  # its result is unlikely to exist yet, so a first read would be wasted
             record = app._celeriac.result_consumer.wait(self.id, timeout_s, None, on_interval, interval_s)
         else:
-            record = None if followed else app._celeriac.result_consumer.read(self.id, timeout_s)
+            record = None if parent_ids else app._celeriac.result_consumer.read(self.id, timeout_s)
             if record is None or record.state not in states.READY_STATES:
-                record = wait_for_end(app, self.id, followed, timeout_s, on_message, on_interval, interval_s)
+                record = wait_for_end(app, self.id, parent_ids, timeout_s, on_message, on_interval, interval_s)
             elif on_message is not None:
                 on_message(as_dict(app._celeriac.decode_result(record)))
 
@@ -441,9 +441,9 @@ class AsyncResult(ResultBase, Generic[R_co]):
             raise self._timeout_error(timeout_s, last_state)
         return app._celeriac.decode_result(record)
 
-    def _followed(self, follows: bool) -> list[str]:
+    def _watched_parent_ids(self, follows_parents: bool) -> list[str]:
         """Return the ids of the earlier workflow steps whose failure also ends a wait."""
-        if follows and self.parent is not None:
+        if follows_parents and self.parent is not None:
             return self.unfinished_before()
         return []
 
@@ -454,14 +454,14 @@ class AsyncResult(ResultBase, Generic[R_co]):
             group.read_ahead(position)
 
     async def _await_end(
-        self, timeout_s: float | None, on_message: Callable[[Any], object] | None, follows: bool
+        self, timeout_s: float | None, on_message: Callable[[Any], object] | None, follows_parents: bool
     ) -> ResultMeta:
         from celeriac.result.async_wait import await_end  # imports asyncio
 
         app = self._app or self.app
         self.check_sent()
-        followed = self._followed(follows)
-        record, seen = await await_end(app, self.id, followed, timeout_s, on_message)
+        parent_ids = self._watched_parent_ids(follows_parents)
+        record, seen = await await_end(app, self.id, parent_ids, timeout_s, on_message)
         if record is None:
             raise self._timeout_error(timeout_s, seen)
         return app._celeriac.decode_result(record)
@@ -508,8 +508,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
     def progress(self) -> Progress | None:
         """Return how much of its work an unfinished task has done. Does not wait.
 
-        That is what the task has reported with `Task.progress`. If it has reported nothing, and has replaced itself with
-        a group or a chord or waits for one in `durable.call`, it is the number of members that have ended.
+        That is what the task has reported with `Task.progress`. If it has reported nothing, and has replaced itself
+        with a group or a chord or waits for one in `durable.call`, it is the number of members that have ended.
 
         Returns:
             The progress, or None if the task has finished or has no progress.
@@ -598,14 +598,15 @@ class AsyncResult(ResultBase, Generic[R_co]):
             transaction: A session or connection, as in `apply_async`.
 
         Returns:
-            False if the key is repeated or the task is over. True means that the event is kept, not that it was in time.
+            False if the key is repeated or the task is over. True means that the event is kept, not that it was in
+            time.
 
         Raises:
-            ValueError: The name is invalid, the task has too many unread events, or it is not durable and is not the end
-                of a workflow with exactly one durable task.
+            ValueError: The name is invalid, the task has too many unread events, or it is not durable and is not the
+                end of a workflow with exactly one durable task.
             EncodeError: The value cannot be serialized.
-            BackendUnavailable: The state store cannot be reached. With the broker ``django://``, also if another process
-                takes too long to make the revocations that it has committed.
+            BackendUnavailable: The state store cannot be reached. With the broker ``django://``, also if another
+                process takes too long to make the revocations that it has committed.
             BrokerUnavailable: The event is kept, but the task could not be woken.
         """
         target = self._durable_target()

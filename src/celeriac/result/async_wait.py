@@ -1,8 +1,7 @@
 """Waiting for results on an event loop. This module is imported on first use, because it imports asyncio.
 
 The process has one *listener* thread, which delivers the *records* of tasks, their encoded states and results, to the
-waiting coroutines. Two similar names mean different things here. ``followed`` has the ids of earlier workflow steps,
-whose failure ends the wait with their exception. ``follows`` asks for every state of a task, not only the final one.
+waiting coroutines.
 
 If the caller is itself a task in a worker, it waits inside a `waiting` block. That tells its pool that another task may
 use the slot meanwhile.
@@ -46,11 +45,11 @@ class StateChange(NamedTuple):
 
 
 async def await_end(
-    app: AppLike, task_id: str, followed: Sequence[str], timeout_s: float | None, on_message: OnMessage | None
+    app: AppLike, task_id: str, parent_ids: Sequence[str], timeout_s: float | None, on_message: OnMessage | None
 ) -> tuple[Record | None, str]:
     """Wait for a task and return its final record and last seen state. The record is None after `timeout_s`.
 
-    If a task in `followed` fails first, its exception is raised.
+    If a task in `parent_ids` fails first, its exception is raised.
     """
     listener = app._celeriac.result_consumer.listener
     if timeout_s is not None and timeout_s <= 0:
@@ -59,8 +58,8 @@ async def await_end(
         final_record = record if state in states.READY_STATES else None
         return final_record, state
 
-    if followed or on_message is not None:
-        return await _await_end_following(app, task_id, followed, timeout_s, on_message)
+    if parent_ids or on_message is not None:
+        return await _await_end_following(app, task_id, parent_ids, timeout_s, on_message)
 
     if get_worker_run() is not None:
         # A result that arrives at once is not worth telling the pool that the slot is free.
@@ -74,13 +73,15 @@ async def await_end(
 
 
 async def _await_end_following(
-    app: AppLike, task_id: str, followed: Sequence[str], timeout_s: float | None, on_message: OnMessage | None
+    app: AppLike, task_id: str, parent_ids: Sequence[str], timeout_s: float | None, on_message: OnMessage | None
 ) -> tuple[Record | None, str]:
     """Implement `await_end` for waits that also follow parent tasks or report intermediate states."""
     notify = make_record_callback(app, on_message, (task_id,))
     seen = states.PENDING
 
-    async with aclosing(_stream_records(app, (task_id, *followed), timeout_s, follows=notify is not None)) as batches:
+    async with aclosing(
+        _stream_records(app, (task_id, *parent_ids), timeout_s, wants_all_states=notify is not None)
+    ) as batches:
         async for records in batches:
             for record in records:
                 if record.id == task_id:
@@ -97,17 +98,17 @@ async def _await_end_following(
 
 
 async def _stream_records(
-    app: AppLike, ids: Iterable[str], timeout_s: float | None, *, follows: bool, single_wait: bool = False
+    app: AppLike, ids: Iterable[str], timeout_s: float | None, *, wants_all_states: bool, single_wait: bool = False
 ) -> AsyncGenerator[list[Record], None]:
     """Yield batches of records as they arrive, until all tasks have finished or `timeout_s` has passed.
 
-    Set `single_wait` if no user code runs between the batches: the pool is then notified of one wait instead of one per
-    batch.
+    Set `wants_all_states` to get every state of a task, not only the final one. Set `single_wait` if no user code runs
+    between the batches: the pool is then notified of one wait instead of one per batch.
     """
     loop = asyncio.get_running_loop()
     deadline = None if timeout_s is None else loop.time() + timeout_s
     pending_ids = set(ids)
-    arrivals = RecordStream(app._celeriac.result_consumer.listener, pending_ids, follows)
+    arrivals = RecordStream(app._celeriac.result_consumer.listener, pending_ids, wants_all_states)
 
     try:
         if get_worker_run() is not None:
@@ -146,10 +147,12 @@ async def await_ends(
 
     notify = make_record_callback(app, on_message, pending.ids)
     missing = set(pending.ids)
-    watched_ids = (*pending.ids, *pending.followed)
+    watched_ids = (*pending.ids, *pending.parent_ids)
 
     async with aclosing(
-        _stream_records(app, watched_ids, timeout_s, follows=notify is not None, single_wait=pending.single_wait)
+        _stream_records(
+            app, watched_ids, timeout_s, wants_all_states=notify is not None, single_wait=pending.single_wait
+        )
     ) as batches:
         async for records in batches:
             if notify is not None:
@@ -171,7 +174,7 @@ async def await_states(
 ) -> AsyncGenerator[StateChange, None]:
     """Yield each state of a task, including the final one. Raises TimeoutError after `timeout_s`."""
     seen = states.PENDING
-    async with aclosing(_stream_records(app, (task_id,), timeout_s, follows=True)) as batches:
+    async with aclosing(_stream_records(app, (task_id,), timeout_s, wants_all_states=True)) as batches:
         async for records in batches:
             for record in records:
                 meta = app._celeriac.decode_result(record)

@@ -109,12 +109,12 @@ class EagerResult(AsyncResult[R_co]):
         interval_s: float,
         on_message: Callable[[Any], object] | None,
         on_interval: Callable[[], object] | None,
-        follows: bool,
+        follows_parents: bool,
     ) -> ResultMeta:
         return self._meta_known
 
     async def _await_end(
-        self, timeout_s: float | None, on_message: Callable[[Any], object] | None, follows: bool
+        self, timeout_s: float | None, on_message: Callable[[Any], object] | None, follows_parents: bool
     ) -> ResultMeta:
         return self._meta_known
 

@@ -1,4 +1,4 @@
-"""Waiting for a result inside a task: the deadlock guard, and the notification of the task's pool."""
+"""Waiting for a result inside a task: the check for deadlocks, and the notification of the task's pool."""
 
 from __future__ import annotations
 

@@ -262,7 +262,7 @@ class ResultSet(ResultBase, Generic[R_co]):
             assert_will_not_block()
 
         values: dict[str, Any] = {}
-        followed = self.unfinished_before() if follow_parents and propagate else ()
+        parent_ids = self.unfinished_before() if follow_parents and propagate else ()
         # If a group comes before this set, `header` watches its members. It polls them during the wait, and `explain`
         # raises the exception of a failed member in place of a ChordError or a timeout.
         header = watch_header(self) if follow_parents and propagate else None
@@ -271,7 +271,7 @@ class ResultSet(ResultBase, Generic[R_co]):
 
         try:
             with closing(
-                self._ends(timeout, interval, on_message, on_interval, single_wait=True, followed=followed)
+                self._ends(timeout, interval, on_message, on_interval, single_wait=True, parent_ids=parent_ids)
             ) as ends:
                 for leaf, meta in ends:
                     values[leaf.id] = leaf.deliver(meta, propagate, callback)
@@ -339,16 +339,16 @@ class ResultSet(ResultBase, Generic[R_co]):
         on_interval: Callable[[], object] | None,
         *,
         single_wait: bool = False,
-        followed: Sequence[str] = (),
+        parent_ids: Sequence[str] = (),
     ) -> Generator[tuple[AsyncResult[Any], ResultMeta], None, None]:
         """Yield each single-task result with its outcome, as the tasks finish.
 
-        `followed` has the ids of earlier steps, whose failure ends the wait with their exception. `single_wait` matters
-        if the caller is a task: it then frees its slot once for the whole wait, instead of once for each batch.
+        `parent_ids` has the ids of earlier steps, whose failure ends the wait with their exception. `single_wait`
+        matters if the caller is a task: it then frees its slot once for the whole wait, instead of once for each batch.
         """
         cached_outcomes, leaves_by_id = self._split_cached()
         yield from cached_outcomes
-        pending = PendingResults(tuple(leaves_by_id), followed, single_wait)
+        pending = PendingResults(tuple(leaves_by_id), parent_ids, single_wait)
         for task_id, meta in wait_for_ends(
             self.app, pending, timeout_s, on_message=on_message, on_interval=on_interval, interval_s=interval_s
         ):
@@ -393,9 +393,11 @@ class ResultSet(ResultBase, Generic[R_co]):
             TimeoutError: `timeout` has passed. The tasks are not cancelled.
             RuntimeError: A task is in a batch that has not been sent.
         """
-        follows = follow_parents and propagate
-        header = watch_header(self) if follows else None
-        joining = self._ajoin(timeout, propagate, self.unfinished_before() if follows else (), callback, on_message)
+        follows_parents = follow_parents and propagate
+        header = watch_header(self) if follows_parents else None
+        joining = self._ajoin(
+            timeout, propagate, self.unfinished_before() if follows_parents else (), callback, on_message
+        )
         if header is None:
             return await joining
         try:
@@ -408,12 +410,12 @@ class ResultSet(ResultBase, Generic[R_co]):
         self,
         timeout: float | None,
         propagate: bool,
-        followed: Sequence[str],
+        parent_ids: Sequence[str],
         callback: Callable[[str, Any], object] | None,
         on_message: Callable[[Any], object] | None,
     ) -> list[R_co]:
         values: dict[str, Any] = {}
-        async with aclosing(self._await_ends(timeout, on_message, single_wait=True, followed=followed)) as ends:
+        async with aclosing(self._await_ends(timeout, on_message, single_wait=True, parent_ids=parent_ids)) as ends:
             async for leaf, meta in ends:
                 leaf.cache_if_successful(meta)
                 values[leaf.id] = leaf.deliver(meta, propagate, callback)
@@ -435,14 +437,14 @@ class ResultSet(ResultBase, Generic[R_co]):
         on_message: Callable[[Any], object] | None,
         *,
         single_wait: bool = False,
-        followed: Sequence[str] = (),
+        parent_ids: Sequence[str] = (),
     ) -> AsyncGenerator[tuple[AsyncResult[Any], ResultMeta], None]:
         from celeriac.result.async_wait import await_ends  # imports asyncio
 
         cached_outcomes, leaves_by_id = self._split_cached()
         for leaf, meta in cached_outcomes:
             yield leaf, meta
-        pending = PendingResults(tuple(leaves_by_id), followed, single_wait)
+        pending = PendingResults(tuple(leaves_by_id), parent_ids, single_wait)
         async with aclosing(await_ends(self.app, pending, timeout_s, on_message)) as ends:
             async for task_id, meta in ends:
                 for leaf in leaves_by_id[task_id]:

@@ -55,7 +55,7 @@ def make_record_callback(
 def wait_for_end(
     app: AppLike,
     task_id: str,
-    followed: Sequence[str],
+    parent_ids: Sequence[str],
     timeout_s: float | None,
     on_message: OnMessage | None,
     on_interval: OnInterval | None,
@@ -63,7 +63,7 @@ def wait_for_end(
 ) -> Record | None:
     """Wait for a task and return its final record, or None after `timeout_s`.
 
-    If a task in `followed` fails first, its exception is raised.
+    If a task in `parent_ids` fails first, its exception is raised.
     """
     notify = make_record_callback(app, on_message, (task_id,))
     # A result that exists already is not worth telling the pool that the slot is free.
@@ -73,11 +73,11 @@ def wait_for_end(
             return record
 
     with waiting((task_id,)):
-        if not followed:
+        if not parent_ids:
             return app._celeriac.result_consumer.wait(task_id, timeout_s, notify, on_interval, interval_s)
 
         for records in app._celeriac.result_consumer.wait_many(
-            (task_id, *followed), timeout_s, notify, on_interval, interval_s
+            (task_id, *parent_ids), timeout_s, notify, on_interval, interval_s
         ):
             record = pick_record(app, task_id, records)
             if record is not None:
@@ -100,7 +100,7 @@ class PendingResults(NamedTuple):
     """The tasks that one call of `wait_for_ends` waits for, as a result set describes them."""
 
     ids: Sequence[str]
-    followed: Sequence[str] = ()
+    parent_ids: Sequence[str] = ()
     """Earlier steps of the workflow. If one fails, its exception is raised, because the tasks may never run."""
     single_wait: bool = False
     """True if no user code runs between results, so that the pool is notified of one wait instead of many."""
@@ -128,7 +128,7 @@ def wait_for_ends(
     if not missing:
         return
 
-    watched_ids = (*missing, *pending.followed)
+    watched_ids = (*missing, *pending.parent_ids)
     batches = app._celeriac.result_consumer.wait_many(
         watched_ids, timeout_s, make_record_callback(app, on_message, pending.ids), on_interval, interval_s
     )
@@ -167,5 +167,5 @@ def make_timeout_error(
     """Return the error for a wait that ended before all results came."""
     return TimeoutError(
         f"{len(missing)} of {len(pending.ids)} results did not arrive within {timeout_s} s, including that of {min(missing)}",
-        diagnosis=Diagnosis(app, missing, pending.followed),
+        diagnosis=Diagnosis(app, missing, pending.parent_ids),
     )

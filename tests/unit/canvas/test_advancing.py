@@ -48,7 +48,7 @@ def test_an_immutable_step_ignores_the_result(tasks, drain):
     assert result.get() == 10
 
 
-def test_a_step_is_sent_with_its_place_in_the_workflow(tasks, drain, peek):
+def test_a_step_is_sent_with_its_position_in_the_workflow(tasks, drain, peek):
     result = (tasks.add.s(1, 2) | tasks.add.s(3) | tasks.mul.s(10)).apply_async(task_id="last", priority=7)
     first = decode_request(peek(tasks.app)[0])
     assert first.priority == 7
@@ -215,7 +215,7 @@ def test_a_group_after_a_task_gives_each_member_the_result(tasks, drain):
     assert [member.id for member in child.results] == [member.id for member in result.results]
 
 
-def test_a_retry_keeps_callbacks_chain_and_place(app, tasks, drain):
+def test_a_retry_keeps_callbacks_chain_and_position(app, tasks, drain):
     @app.task(bind=True, max_retries=3)
     def flaky(self, x):
         tasks.seen.append(("flaky", self.request.retries))

@@ -98,8 +98,8 @@ def test_options_of_a_signature_are_given_as_a_mapping_or_by_name(tasks):
 def test_freeze_sets_the_ids_of_a_signature_within_a_workflow(tasks):
     sig = tasks.add.s(1, 2)
     sig.freeze("mine", "group", tasks.keep.s(), "root", "parent", 3)
-    place = {"task_id": "mine", "group_id": "group", "chord": dict(tasks.keep.s()), "root_id": "root"}
-    assert sig.options == {**place, "parent_id": "parent", "group_index": 3}
+    position = {"task_id": "mine", "group_id": "group", "chord": dict(tasks.keep.s()), "root_id": "root"}
+    assert sig.options == {**position, "parent_id": "parent", "group_index": 3}
 
 
 READS = {
@@ -124,21 +124,21 @@ LIST_CHANGES = {
 
 @pytest.mark.parametrize("change", LIST_CHANGES.values(), ids=LIST_CHANGES)
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
-def test_changing_a_list_of_signatures_changes_its_owner(tasks, read, change):
-    owners = [
+def test_changing_a_list_of_signatures_changes_its_container(tasks, read, change):
+    containers = [
         ("options", "link", lambda items: tasks.add.s().set(link=items)),
         ("options", "link_error", lambda items: tasks.add.s().set(link_error=items)),
         ("kwargs", "tasks", group),
         ("kwargs", "tasks", chain),
     ]
-    for key, name, build in owners:
+    for key, name, build in containers:
         expected = [tasks.keep.s(1), tasks.keep.s(2)]
-        owner = build(list(expected))
-        items = read(owner[key], name)
-        owner.set(queue="set meanwhile")
+        container = build(list(expected))
+        items = read(container[key], name)
+        container.set(queue="set meanwhile")
         change(items, tasks.keep.s(3))
         change(expected, tasks.keep.s(3))
-        assert owner == build(expected).set(queue="set meanwhile")
+        assert container == build(expected).set(queue="set meanwhile")
 
 
 @pytest.mark.parametrize("option", ["link", "link_error"])
@@ -496,7 +496,9 @@ def nested(tasks, kind, depth=TOO_DEEP):
     for _ in range(depth):
         outer = tasks.add.s(1, 1)
         if kind == "groups":
-            outer = Signature.of(Group((made.node, outer.node)), outer.app)  # `group` would count all tasks each time
+            outer = Signature.of(
+                Group((made.expression, outer.expression)), outer.app
+            )  # `group` would count all tasks each time
         else:
             getattr(outer, kind)(made)
         made = outer

@@ -231,7 +231,7 @@ def test_header_tasks_may_end_days_after_each_other_whenever_results_expire(app,
     assert tasks.seen[-1] == ("keep", [2, 4])
 
 
-def test_a_header_task_is_released_without_records_while_the_chord_store_is_unavailable(app, t, run_next, monkeypatch):
+def test_a_header_task_is_requeued_without_records_while_the_chord_store_is_unavailable(app, t, run_next, monkeypatch):
     def away(part):
         raise BackendUnavailable("away")
 

@@ -67,7 +67,7 @@ def test_an_item_has_its_own_route_and_the_options_of_the_call(app, sandbox, rou
 
 
 @pytest.mark.parametrize("method", ["delay", "apply"])
-def test_an_expanded_map_keeps_its_place_in_a_workflow(app, sandbox, method):
+def test_an_expanded_map_keeps_its_position_in_a_workflow(app, sandbox, method):
     task = define(app, max_concurrency=1)
     workflow = chord([task.map([1, 2]), task.map([]), task.starmap([(3,)]) | task.s()], task.s())
     assert getattr(workflow, method)().get() == [[1, 2], [], [3]]

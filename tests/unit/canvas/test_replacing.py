@@ -50,7 +50,7 @@ def test_a_replaced_task_gives_the_result_of_its_replacement(app, t, drain, kind
     assert t.swap.apply((1,)).get() == (t.swap.s(1) | t.same.s()).apply().get()[0] == expected
 
 
-def test_a_replacement_has_the_place_of_the_task_it_replaces(app, t, drain):
+def test_a_replacement_has_the_position_of_the_task_it_replaces(app, t, drain):
     t.by = lambda x: t.add.s(x, 1)
     result = t.swap.apply_async((1,), root_id="root")
     request = decode_request(drain(app)[0].follow_ups[0])
@@ -75,7 +75,7 @@ def test_the_failure_of_a_replacement_is_that_of_the_task(app, t, drain):
         part.get(timeout=1, follow_parents=False)
 
 
-def test_retries_of_a_replacement_keep_its_place(app, t, drain):
+def test_retries_of_a_replacement_keep_its_position(app, t, drain):
     @app.task(bind=True, max_retries=3)
     def flaky(self, x):
         if self.request.retries < 2:

@@ -94,7 +94,7 @@ SHAPES = {
     "group of chains": lambda s: group(s.note.si("early"), s.late() | s.note.si("last")),
     "map": lambda s: s.item.map(["early", "second", "third"]),
 }
-PLACES = {
+POSITIONS = {
     "sent": lambda s, shape: shape,
     "replacement": lambda s, shape: s.replaces.si(shape),
     "nested replacement": lambda s, shape: s.replaces.si(s.replaces.si(shape) | s.note.si("after")),
@@ -109,20 +109,20 @@ CALLERS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("position", POSITIONS)
 @pytest.mark.parametrize(("shape", "task_id"), [*((shape, None) for shape in SHAPES), ("nested", "import 7: 100% é!")])
-def test_the_id_of_a_call_stands_for_all_its_work(shop, shape, place, task_id):
-    sent = PLACES[place](shop, SHAPES[shape](shop)).apply_async(task_id=task_id)
+def test_the_id_of_a_call_stands_for_all_its_work(shop, shape, position, task_id):
+    sent = POSITIONS[position](shop, SHAPES[shape](shop)).apply_async(task_id=task_id)
     check_revocation(shop, sent, clean_up=[])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("place", CALLERS)
+@pytest.mark.parametrize("position", CALLERS)
 @pytest.mark.parametrize("task_id", [None, "import 7: 100% é!"])
-def test_the_id_of_a_durable_task_stands_for_the_tasks_that_it_has_called(shop, place, task_id):
+def test_the_id_of_a_durable_task_stands_for_the_tasks_that_it_has_called(shop, position, task_id):
     members = group(shop.note.si("early"), shop.late(), shop.retries.si())
-    sent = CALLERS[place](shop, members).apply_async(task_id=task_id)
-    check_revocation(shop, sent, clean_up=["caller undone"] * (2 if place == "nested call" else 1))
+    sent = CALLERS[position](shop, members).apply_async(task_id=task_id)
+    check_revocation(shop, sent, clean_up=["caller undone"] * (2 if position == "nested call" else 1))
 
 
 def check_revocation(shop, sent, clean_up):

@@ -200,7 +200,7 @@ def test_arguments_of_a_chain_are_for_its_first_task(tasks, drain):
     assert tasks.seen == [("add", 5, 1), ("mul", 6, 3)]
 
 
-def test_a_group_is_one_publish_in_order_with_places(tasks, peek):
+def test_a_group_is_one_publish_in_order_with_positions(tasks, peek):
     published = []
     broker = tasks.app._celeriac.producer.broker()
     publish = broker.publish
@@ -224,7 +224,7 @@ def test_groups_in_groups_are_one_flat_group(tasks, drain, peek):
     assert result.get() == [0, 2, 4, 6, 8]
 
 
-def test_a_chain_in_a_group_has_its_place_on_its_last_task(tasks, drain):
+def test_a_chain_in_a_group_has_its_position_on_its_last_task(tasks, drain):
     result = group(chain(tasks.add.s(1, 1), tasks.mul.s(10)), tasks.add.s(2, 2)).delay()
     first, *_ = drain(tasks.app)
     step = decode_request(first.follow_ups[0])

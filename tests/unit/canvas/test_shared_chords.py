@@ -17,7 +17,7 @@ def first_action(settings, member_options=None, body_options=None):
         app.conf.update({"result_chord_interop": True, **settings})
         member = app.signature("member", options=member_options)
         body = app.signature("body", args=("secret",), options=body_options)
-        action, _ = share_chords(app, starts(freeze(chord([member], body).node, new_id)))
+        action, _ = share_chords(app, starts(freeze(chord([member], body).expression, new_id)))
         return action
 
 
@@ -54,7 +54,7 @@ def test_the_polling_task_is_scheduled_like_the_body(monkeypatch, task_options, 
         app.conf.update(settings)
         task = app.task(name="body", shared=False, priority=3, **task_options)(lambda results, tenant: None)
         workflow = chord([app.signature("member")], task.s("ann").set(**call_options))
-        action, _ = share_chords(app, starts(freeze(workflow.node, new_id)))
+        action, _ = share_chords(app, starts(freeze(workflow.expression, new_id)))
         (unlock,) = task._celeriac.follow_ups(action.leaf.task, (), {}, dict(action.leaf.options))
         (body,) = task._celeriac.follow_ups("body", ([], "ann"), {}, call_options)
     assert (unlock.priority, unlock.lane, served_by(unlock).name) == (3, body.lane, "body")

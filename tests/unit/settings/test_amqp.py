@@ -44,7 +44,7 @@ def test_a_broker_is_found_by_its_address_and_shows_no_secret():
 
 
 @pytest.mark.parametrize("given", [SERVERS, SERVERS.split(";")])
-def test_several_addresses_are_the_nodes_of_one_cluster(given):
+def test_several_addresses_are_the_servers_of_one_cluster(given):
     settings = conf(given)
 
     assert broker_url(settings) == SERVERS

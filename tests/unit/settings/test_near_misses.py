@@ -61,11 +61,11 @@ def said_by(make_app) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    "place", [by_argument, by_update, by_attribute_after_loading, by_object, by_defaults, by_namespace, by_environment]
+    "source", [by_argument, by_update, by_attribute_after_loading, by_object, by_defaults, by_namespace, by_environment]
 )
-def test_a_near_miss_is_reported_once_wherever_it_is_set(place, monkeypatch):
-    assert said_by(lambda: place("shop_currency", "EUR", monkeypatch)) == []
-    (said,) = said_by(lambda: place("task_failure_limits", 5, monkeypatch))
+def test_a_near_miss_is_reported_once_wherever_it_is_set(source, monkeypatch):
+    assert said_by(lambda: source("shop_currency", "EUR", monkeypatch)) == []
+    (said,) = said_by(lambda: source("task_failure_limits", 5, monkeypatch))
     assert "task_failure_limits" in said.lower()
     assert "task_failure_count_max" in said
 

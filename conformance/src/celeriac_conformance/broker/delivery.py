@@ -16,7 +16,7 @@ from celeriac_conformance.broker.taking import take_as_worker
 from celeriac_conformance.clients import growing_durations, scale, wait_until
 
 _FAR_TOO_MANY_ROUNDS = 50
-_ORDERS = {"place": ["a", "b", "c", "d"], "front": ["b", "a", "c", "d"], "last": ["c", "d", "a", "b"]}
+_ORDERS = {"original": ["a", "b", "c", "d"], "front": ["b", "a", "c", "d"], "last": ["c", "d", "a", "b"]}
 """Expected delivery order per `BrokerFacts.requeue_position`, after the first two of four messages were released in turn."""
 
 
@@ -145,7 +145,7 @@ class BrokerDeliveryTests(BrokerTestBase):
 
     def test_messages_that_two_owners_release_in_any_order_keep_their_places(self) -> None:
         self.needs(
-            self.facts.ordered and self.facts.requeue_position == "place", "does not return messages to their places"
+            self.facts.ordered and self.facts.requeue_position == "original", "does not return messages to their places"
         )
         self.needs(self.facts.lease != "connection", "sends messages to an owner before it takes them")
         self.publish(*"abcdefg")

@@ -41,7 +41,7 @@ class _Settings:
 
     def __setitem__(self: Any, key: str, value: Any) -> None:
         # A name with the app's namespace means the same as in a configuration module.
-        prefix = f"{(getattr(self.owner, 'namespace', None) or '').rstrip('_')}_"
+        prefix = f"{(getattr(self.bound_app, 'namespace', None) or '').rstrip('_')}_"
         if prefix != "_" and key.startswith(prefix) and key not in OLD_NAMES:
             self[key.removeprefix(prefix).lower()] = value
         _set_setting(self, key, value)

@@ -199,7 +199,7 @@ def _is_expanded(workflow: Any) -> bool:
 
     It does so if their task has an option that works only for a call with its own message, such as `unique_for`.
     """
-    members = workflow.node.members
+    members = workflow.expression.members
     task = workflow.app.tasks.get(members[0].kwargs["task"]["task"]) if members else None
     return task is not None and expands(task)
 

@@ -129,7 +129,7 @@ def _bind_class(cls: Any, app: Celeriac) -> Any:
 
 def _replace_without_stamps(task: Any, sig: Any) -> Any:
     """Replace the running task with `sig`. The request's stamps are hidden meanwhile, so `sig` does not get them."""
-    from celeriac.canvas.replace import place_replacement, replace_task
+    from celeriac.canvas.replace import position_replacement, replace_task
 
     request = task.request
     fields = request.fields
@@ -137,7 +137,7 @@ def _replace_without_stamps(task: Any, sig: Any) -> Any:
     try:
         if getattr(task.on_replace, "__func__", None) is _default_on_replace:
             return replace_task(task, sig)  # no hook looks at the later steps, so they need not be decoded
-        placed = place_replacement(task, sig)
+        placed = position_replacement(task, sig)
     finally:
         request.fields = fields
     return task.on_replace(placed)

@@ -388,7 +388,7 @@ class AMQP:
 
 def _queues_of(conf: Any) -> Queues:
     """Return new queues for the app of these settings. `conf.derived` keeps them until a setting changes."""
-    return _AppQueues(conf.owner)
+    return _AppQueues(conf.bound_app)
 
 
 class _SendingThroughAmqp(Celery):

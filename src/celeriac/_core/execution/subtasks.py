@@ -1,7 +1,7 @@
 """The *subtasks* of a run, which are the asyncio tasks that it creates. They are cancelled when it fails or is stopped.
 
-Only those of the application's own code are cancelled. The loop outlives the run, and a library's tasks often serve other
-runs: they maintain a connection pool that this run happened to open, or return its connection to one.
+Only those of the application's own code are cancelled. The loop outlives the run, and a library's tasks often serve
+other runs: they maintain a connection pool that this run happened to open, or return its connection to one.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
 from celeriac._core.logs import tasks as log_tasks
-from celeriac._core.model.runs.context import Run, owner_of_subtasks
+from celeriac._core.model.runs.context import Run, run_of_subtasks
 from celeriac._core.runtime.asyncio_internals import done_callbacks, patch_create_task
 
 _UNWIND_S = 2.0
@@ -129,7 +129,7 @@ class Subtasks:
         while task is not None and task in self.origins:
             # An asyncio task that awaits `task` has a done callback on it. The callback has the waiter's context
             # variables, from which the waiter's run can be read.
-            waiters = (context.copy().run(owner_of_subtasks) for _, context in done_callbacks(task))
+            waiters = (context.copy().run(run_of_subtasks) for _, context in done_callbacks(task))
             if any(waiter is not None and waiter is not run and waiter.in_body for waiter in waiters):
                 return True
             task = self._parent_of(task)
@@ -143,7 +143,7 @@ def track_subtasks(loop: asyncio.AbstractEventLoop) -> None:
 
 def _create_task(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[Any]:
     task: asyncio.Task[Any] = type(loop).create_task(loop, coro, **options)
-    run = owner_of_subtasks()
+    run = run_of_subtasks()
     if run is None:
         return task
 

@@ -265,9 +265,9 @@ def durable_duplicate(fields: RequestFields) -> None:
     _write(logging.WARNING, "task.duplicate", LOG_DURABLE, _data(fields, reason=reason))
 
 
-def run_shared(fields: RequestFields, owner_id: str) -> None:
+def run_shared(fields: RequestFields, leader_id: str) -> None:
     """Log that a call takes the outcome of an equal call."""
-    reason = f"does not run: it shares the run of the equal call {owner_id}"
+    reason = f"does not run: it shares the run of the equal call {leader_id}"
     _write(logging.INFO, "task.duplicate", LOG_DURABLE, _data(fields, reason=reason))
 
 

@@ -276,8 +276,8 @@ class QueueCounter:
             return replace(depth, ready=max(depth.ready, *skipped))  # workers skip the same messages in turn
         # The broker counts a skipped message as claimed, but its worker leaves it out of `Holding.claimed`.
         unreported = max(0, depth.claimed - sum(each.claimed for each in holdings))
-        held = min(sum(skipped), unreported)
-        return replace(depth, ready=depth.ready + held, claimed=depth.claimed - held)
+        waiting = min(sum(skipped), unreported)
+        return replace(depth, ready=depth.ready + waiting, claimed=depth.claimed - waiting)
 
     def age(self, counts: QueueCounts) -> ReadyAge | None:
         """Return the age of a queue's oldest ready task, or None if the broker has no view inside a queue.
@@ -380,7 +380,7 @@ class QueueCounter:
         policies = self._policies() if messages else {}
         paused = known_pauses(lambda _feature: self._store()) if messages else ()
         for message in messages:
-            # A kept lane has durable tasks that still hold their places under the limits, so no limit blocks them.
+            # A kept lane has durable tasks that still hold their permits under the limits, so no limit blocks them.
             if is_kept_lane(message.lane) and message.task not in paused:
                 continue
 
@@ -422,10 +422,10 @@ class _LimitGate:
         for bucket in buckets:
             self._starts[bucket.id] -= count
         if any(lane.name in lanes_of_holders(bucket.kept, self._now) for bucket in buckets):
-            count = max(1, count)  # an interrupted durable task has its place, and needs only a worker
+            count = max(1, count)  # an interrupted durable task has its permit, and needs only a worker
         # A task was blocked at least until its limit granted the last start, and for the interval that followed.
-        turns_at = [each.record.last_at + each.limit.interval_s for each in buckets if each.record.last_at]
-        return _OpenLane(count, first, max(turns_at, default=0.0))
+        tokens_at = [each.record.last_at + each.limit.interval_s for each in buckets if each.record.last_at]
+        return _OpenLane(count, first, max(tokens_at, default=0.0))
 
 
 def _has_worker_rate(message: Message, limits: TaskLimits) -> bool:
@@ -438,8 +438,8 @@ def _starts_allowed(bucket: StoredBucket, now: float) -> float:
     limit = bucket.limit
     if is_used_up(limit, bucket.record, now):
         return 0
-    turns = max(1, _RATE_AHEAD_S // limit.interval_s) if limit.interval_s else inf
-    return min(turns, free_permits(limit, bucket.record))
+    tokens = max(1, _RATE_AHEAD_S // limit.interval_s) if limit.interval_s else inf
+    return min(tokens, free_permits(limit, bucket.record))
 
 
 def _is_open(lane: str, split: _LaneSplit) -> bool:

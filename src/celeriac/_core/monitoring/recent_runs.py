@@ -4,7 +4,7 @@ Every few seconds, a worker counts the runs of each task since the last time. Th
 keeps its latest periods in its record in the state store, where the health checks look for two problems:
 
 - A *storm*: nearly all runs of a task raise, and many of them are retried.
-- A *suspect* worker: many of its runs of a task raise. It is taken to be at fault if other workers complete the task.
+- A *failing* worker: many of its runs of a task raise. It is taken to be at fault if other workers complete the task.
 """
 
 from __future__ import annotations

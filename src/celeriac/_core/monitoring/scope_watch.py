@@ -16,7 +16,7 @@ log = logging.getLogger("celeriac.broker")
 CHECK_EACH_S = 60.0
 
 
-class StateOwner(Protocol):
+class StateSource(Protocol):
     """The members of `app._celeriac` that the check uses."""
 
     def make_state_store(self, needed_by: str) -> StateBackend:
@@ -29,22 +29,22 @@ class StateOwner(Protocol):
 
 
 @contextmanager
-def watching_scope(owner: StateOwner, broker: Broker | None = None) -> Iterator[None]:
+def watching_scope(internals: StateSource, broker: Broker | None = None) -> Iterator[None]:
     """Log the warnings about state that may have been left behind, and keep the broker recognizable during the block.
 
     A broker that restarts empty loses its marker, while the processes that use it go on. A thread therefore repeats the
     check, which restores the marker. It also does so if the first check has failed, which is no reason not to start.
 
     Args:
-        owner: The engine's side of the app.
+        internals: The engine's side of the app.
         broker: The app's broker, if it is open. Only the first check uses it.
     """
     stopping = threading.Event()
     try:
-        watch = _ScopeWatch(owner.make_state_store("the identity of the broker"))
+        watch = _ScopeWatch(internals.make_state_store("the identity of the broker"))
     except ImproperlyConfigured:  # an app need not have a state store
         with suppress(CeleriacError):  # whatever needs the broker reports that
-            for warning in owner.check_without_state_store(broker):
+            for warning in internals.check_without_state_store(broker):
                 log.warning("%s", warning, extra={"action": "state_left_behind"})
     else:
         if watch.check(broker):

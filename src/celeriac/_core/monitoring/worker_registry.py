@@ -121,7 +121,7 @@ class WorkerRegistry:
             return self.read()
 
     def write(self, record: WorkerRecord, *, is_listening: bool = False) -> None:
-        """Write this worker's record: in one step, unless it is new or was changed meanwhile.
+        """Write this worker's record: in one operation, unless it is new or was changed meanwhile.
 
         `is_listening` says whether the worker takes remote commands.
         """

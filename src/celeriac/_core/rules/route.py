@@ -316,7 +316,7 @@ class Router:
 
     def _exchange(self, value: Any, kind: Any) -> Exchange:
         if isinstance(value, str) and kind is None:
-            # The type is not given, so the exchange is not registered: only its owner can declare it.
+            # The type is not given, so the exchange is not registered: only whoever knows its type can declare it.
             return self._entities.exchange(value) or Exchange(value)
         exchange = exchange_of(value, None if kind is None else str(kind))
         if exchange.name:

@@ -55,7 +55,7 @@ class ProcessLoop:
 
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._owner = 0
+        self._starting_thread_id = 0
         """The thread that ran the start-up code."""
         self._offer: _LoopOffer | None = None
         """Set while the start-up code runs."""
@@ -95,7 +95,7 @@ class ProcessLoop:
     @property
     def is_in_use(self) -> bool:
         """Whether a worker has run start-up code with this loop."""
-        return bool(self._owner) or self.is_shared
+        return bool(self._starting_thread_id) or self.is_shared
 
     def is_running(self) -> bool:
         """Return whether any thread is running the loop."""
@@ -103,7 +103,7 @@ class ProcessLoop:
 
     def is_idle_here(self) -> bool:
         """Return whether the calling thread may run the loop itself."""
-        is_own = self.is_lent or (self._owner == threading.get_ident() and self._thread is None)
+        is_own = self.is_lent or (self._starting_thread_id == threading.get_ident() and self._thread is None)
         return is_own and (self._loop is None or not self._loop.is_running())
 
     @contextmanager
@@ -119,7 +119,7 @@ class ProcessLoop:
         ended with another loop than the one it was offered. If asyncio was not imported before the block, none was
         offered.
         """
-        self._owner = threading.get_ident()
+        self._starting_thread_id = threading.get_ident()
         if "asyncio" in sys.modules:
             self._make_current()
         if is_empty:
@@ -151,7 +151,7 @@ class ProcessLoop:
         yield
 
         has_added_asyncio = not had_asyncio and "asyncio" in sys.modules
-        if has_added_asyncio and self._offer is not None and self._owner == threading.get_ident():
+        if has_added_asyncio and self._offer is not None and self._starting_thread_id == threading.get_ident():
             self._make_current()
             self._offer.loop = self._loop
             self._offer.count_references()
@@ -224,7 +224,7 @@ class ProcessLoop:
         self._lock = threading.Lock()
         self.is_shared = False
         self.is_lent = False
-        self._owner = 0
+        self._starting_thread_id = 0
         self._is_inherited = "asyncio" in sys.modules
 
 

@@ -62,7 +62,7 @@ _EVENTLET_UNLISTED = {"threading": ("RLock",), "queue": ("SimpleQueue", "Full")}
 
 
 class _Attribute(NamedTuple):
-    owner: Any
+    target: Any
     name: str
     value: Any
 
@@ -228,11 +228,11 @@ def _toggle() -> None:
 
 def _replace(new: _Attribute) -> _Attribute:
     """Set or delete an attribute, and return its previous value."""
-    old = new._replace(value=vars(new.owner).get(new.name, _MISSING))
+    old = new._replace(value=vars(new.target).get(new.name, _MISSING))
     if new.value is not _MISSING:
-        setattr(new.owner, new.name, new.value)
+        setattr(new.target, new.name, new.value)
     elif old.value is not _MISSING:
-        delattr(new.owner, new.name)
+        delattr(new.target, new.name)
     return old
 
 

@@ -10,7 +10,7 @@ from celeriac._core.model.ports import PendingChange, Revoker
 from celeriac._core.runtime.batches import batched
 
 _REVOCATIONS_PER_BATCH = 500
-"""Each step of a revocation is taken for the whole batch before the next, so this bounds the time between the steps."""
+"""Each phase of a revocation is done for the whole batch before the next, so this bounds the time between phases."""
 
 log = logging.getLogger("celeriac.client")
 

@@ -67,14 +67,14 @@ def is_compiled(member: object) -> bool:
     return type(function).__name__.startswith("builtin_function")  # those of extensions have a type of their own
 
 
-def is_slot(owner: type, name: str, member: object) -> bool:
+def is_slot(cls: type, name: str, member: object) -> bool:
     """Return whether a member of an exception class is a field that its instances store outside their ``__dict__``.
 
     These are the names in ``__slots__``, and the fields of built-in classes, such as OSError's ``errno``. PyPy has
     another type of descriptor for the latter, which it also uses for general attributes such as ``args``.
     """
     if IS_PYPY and isinstance(member, GetSetDescriptorType):
-        return owner.__module__ == "builtins" and owner not in (BaseException, object) and not name.startswith("_")
+        return cls.__module__ == "builtins" and cls not in (BaseException, object) and not name.startswith("_")
     return isinstance(member, MemberDescriptorType)
 
 

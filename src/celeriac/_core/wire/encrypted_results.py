@@ -49,8 +49,8 @@ def token_of(result: object, task_id: object) -> str | None:
         result = message[0] if isinstance(message, list) and message else None
     if not (isinstance(result, str) and result.startswith(_MARK)):
         return None
-    owner, _, token = result.removeprefix(_MARK).rpartition(":")
-    return token if owner == task_id else None
+    stored_id, _, token = result.removeprefix(_MARK).rpartition(":")
+    return token if stored_id == task_id else None
 
 
 def check_clear_result(accept: Collection[str]) -> None:

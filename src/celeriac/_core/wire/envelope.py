@@ -89,7 +89,7 @@ _RESTORED = after(0, Cause.REDELIVERED)
 
 _encode = msgspec.json.Encoder().encode
 _is_lane = re.compile(f"[!-~]{{1,{LANE_CHARS_MAX}}}").fullmatch
-# An entry such as ``acme f0 0000000000000000`` has the lane, f for fair or o for ordered, the priority step and a
+# An entry such as ``acme f0 0000000000000000`` has the lane, f for fair or o for ordered, the priority level and a
 # position.
 _lane_entry = re.compile(rb'\{"celeriac": \[[^]"]*\], "celeriac_lane": "([!-~]+) ([fo])[\d+] [0-9a-fA-F]{16}"').match
 
@@ -107,22 +107,22 @@ class Envelope(NamedTuple):
     routing_key: str
 
 
-def list_level(priority: Priority, steps: Sequence[int]) -> int:
-    """Return the priority step whose list holds messages of this priority. Lower steps are delivered first.
+def list_level(priority: Priority, levels: Sequence[int]) -> int:
+    """Return the priority level whose list holds messages of this priority. Lower levels are delivered first.
 
-    On Redis, a queue has one list for each of a few priorities, the `steps`. As with Celery, 0 is the highest priority
-    and a number is rounded down to a step. The names high, normal and low mean 0, 5 and 9; None means 0.
+    On Redis, a queue has one list for each of a few priorities, the `levels`. As with Celery, 0 is the highest priority
+    and a number is rounded down to a level. The names high, normal and low mean 0, 5 and 9; None means 0.
 
     Raises:
         BrokerRejected: The priority is invalid.
     """
-    return _round_to_level(_number(priority), tuple(steps))
+    return _round_to_level(_number(priority), tuple(levels))
 
 
 @cache
-def _round_to_level(number: int, steps: tuple[int, ...]) -> int:
-    below = [step for step in steps if step <= number]
-    return max(below) if below else min(steps)
+def _round_to_level(number: int, levels: tuple[int, ...]) -> int:
+    below = [level for level in levels if level <= number]
+    return max(below) if below else min(levels)
 
 
 def _number(priority: Priority) -> int:
@@ -385,15 +385,15 @@ def decode_envelope(raw: bytes, queue: str) -> Envelope:
     except (msgspec.DecodeError, DecodeError, ValueError, RecursionError):
         return _decode_lenient(raw, queue)
 
-    mark = strict.celeriac
+    marker = strict.celeriac
     # A message from Celery has no marker. Without an ETA, it is the same as one with the marker of a new message.
-    if mark is None and names.eta is None and strict.lane is None:
-        mark = _NEW_MARK
+    if marker is None and names.eta is None and strict.lane is None:
+        marker = _NEW_MARK
     overrides_fields = sent.celeriac_id is not None or sent.celeriac_priority is not None
-    if mark is None or names.task is None or overrides_fields:
+    if marker is None or names.task is None or overrides_fields:
         return _envelope(_parts(strict, sent, headers, body, custom), raw, queue)
 
-    _, eta_at, attempts, crashes, history = mark
+    _, eta_at, attempts, crashes, history = marker
     info = sent.delivery_info
     message = Message(
         names.id or sent.correlation_id,
@@ -484,7 +484,7 @@ def _parts(strict: _StrictEnvelope, sent: _Properties, headers: bytes, body: byt
         content_type=strict.content_type,
         content_encoding=strict.content_encoding,
         headers=headers,
-        mark=strict.celeriac,
+        marker=strict.celeriac,
         correlation_id=sent.correlation_id,
         reply_to=sent.reply_to,
         priority=sent.priority,
@@ -505,13 +505,13 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
     message may be in Celery's protocol 1, which has them in the body. A marker's ETA takes precedence over any other.
     """
     task, task_id, eta = identity_from_headers(parts.headers)
-    mark = parts.mark
+    marker = parts.marker
     eta_at: float | None = None
     if task is None and parts.task is None:
         task, task_id, eta_at = identity_from_body(parts)
 
-    if mark is not None:
-        _, eta_at, attempts, crashes, history = mark
+    if marker is not None:
+        _, eta_at, attempts, crashes, history = marker
     else:
         attempts = 0
         crashes = 0
@@ -542,7 +542,7 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
     )
 
     return Envelope(
-        message=message if mark is None else _in_lane(message, raw),
+        message=message if marker is None else _in_lane(message, raw),
         attempts=attempts or int(parts.redelivered),
         crashes=crashes,
         history=history or parts.redelivered * _RESTORED,

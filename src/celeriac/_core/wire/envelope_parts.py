@@ -1,8 +1,8 @@
 """The fields of a message envelope, and a lenient parser for envelopes written by other clients.
 
 An *envelope* is the JSON object in which Celery packs a whole message for a store such as Redis. It has the members
-``body``, ``content-type``, ``content-encoding``, ``headers`` and ``properties``. Celeriac adds a *marker*, which is
-called `mark` in the code: ``"celeriac": [1, <ETA or null>, <deliveries>, <crashes>, <run history>]``.
+``body``, ``content-type``, ``content-encoding``, ``headers`` and ``properties``. Celeriac adds a *marker*:
+``"celeriac": [1, <ETA or null>, <deliveries>, <crashes>, <run history>]``.
 
 `celeriac._core.wire.envelope` writes envelopes and reads the usual ones with a strict decoder. It falls back on
 `parse_envelope_lenient`, which tolerates missing members and most values of a wrong type.
@@ -64,7 +64,7 @@ class EnvelopeFields(Struct, frozen=True, gc=False):
     content_type: str
     content_encoding: str
     headers: bytes
-    mark: tuple[int, Union[float, None], int, int, int] | None
+    marker: tuple[int, Union[float, None], int, int, int] | None
     """The marker as (version, ETA, deliveries, crashes, run history), or None if the envelope has no valid one."""
     correlation_id: str
     reply_to: str
@@ -207,7 +207,7 @@ def _parts(pieces: Mapping[str, bytes]) -> EnvelopeFields:
         content_type=_text(decode(pieces.get("content-type", b"null"))) or "application/json",
         content_encoding=_text(decode(pieces.get("content-encoding", b"null"))) or "utf-8",
         headers=b"{}" if headers == b"null" else headers,
-        mark=_parse_marker(decode(pieces.get("celeriac", b"null"))),
+        marker=_parse_marker(decode(pieces.get("celeriac", b"null"))),
         correlation_id=_text(sent.get("correlation_id")) or "",
         reply_to=_text(sent.get("reply_to")) or "",
         priority=_int_or_zero(info.get("priority") if number is None else number),

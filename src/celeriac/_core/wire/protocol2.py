@@ -257,8 +257,8 @@ _last_chord: tuple[object, bytes] = (None, NO_LINKS)
 def _chord_links(call: Call) -> bytes | None:
     """Return the end of the JSON body, from the links on, of a call whose only link is a chord.
 
-    The encoding is cached by the identity of the chord, which is safe only for the immutable classes in `EXPRESSIONS`. For a
-    chord in another form, such as a dict that its owner may change, return None.
+    The encoding is cached by the identity of the chord, which is safe only for the immutable classes in `EXPRESSIONS`.
+    For a chord in another form, such as a dict that the caller may change, return None.
     """
     global _last_chord
     chord = call.chord

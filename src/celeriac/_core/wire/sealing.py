@@ -2,14 +2,14 @@ r"""Sealing stored values, so that someone without a key can neither change them
 
 A worker builds some messages from stored values. For example, it passes a recorded result on to the next step of a
 workflow. It signs or encrypts those messages with its own key, so whoever could write the stored values could have a
-call of their choice run. To *seal* a value is to sign or encrypt it together with its *place*, a tuple that says what
-the value is for, such as ``("chord result", group_id)``. `unseal` returns the value only for the same place.
+call of their choice run. To *seal* a value is to sign or encrypt it together with its *purpose*, a tuple that says what
+the value is for, such as ``("chord result", group_id)``. `unseal` returns the value only for the same purpose.
 
 | Form | Bytes |
 |---|---|
 | plain | the data, unchanged |
-| encrypted | `ENCRYPTED_PREFIX`, and a Fernet token of the place and the data |
-| signed | ``\xc1signed``, a space, the signature of the place and the rest, a line break, and one of the forms above |
+| encrypted | `ENCRYPTED_PREFIX`, and a Fernet token of the purpose and the data |
+| signed | ``\xc1signed``, a space, the signature of the purpose and the rest, a newline, and one of the forms above |
 
 The byte that begins both prefixes begins no JSON, MessagePack or pickle.
 """
@@ -63,8 +63,9 @@ def unseal(sealing: Sealing, purpose: Purpose, stored: bytes) -> bytes:
     A process without a signing key reads a signed value unverified. It can show it, but it cannot sign anything.
 
     Raises:
-        SignatureError: The signature is missing, is not trusted, or was made for other data or another place.
-        DecodeError: No key decrypts the value, it was encrypted for another place, or it lacks the required encryption.
+        SignatureError: The signature is missing, is not trusted, or was made for other data or another purpose.
+        DecodeError: No key decrypts the value, it was encrypted for another purpose, or it lacks the required
+            encryption.
     """
     signature, data = _split_signature(stored)
     if sealing.signs and (signer := current_signer()) is not None:
@@ -117,7 +118,7 @@ def _split_signature(stored: bytes) -> tuple[bytes, bytes]:
 
 
 def _encode_purpose(purpose: Purpose) -> bytes:
-    """Return a place as a JSON array, such as ``["result", "order-17", "SUCCESS", ""]``.
+    """Return a purpose as a JSON array, such as ``["result", "order-17", "SUCCESS", ""]``.
 
     No such array is the beginning of another, so the data can follow it without a separator.
     """

@@ -1,8 +1,8 @@
-"""Conversion between workflow nodes and the signature dicts sent in messages.
+"""Conversion between workflow expressions and the signature dicts sent in messages.
 
-In this module, a *node* is a part of the immutable tree that describes a workflow, and not the worker's process. It is
-a `Leaf`, which is one call, or a `Chain`, a `Group` or a `Chord` of further nodes. A *signature dict* is Celery's form
-of the same thing. An *errback* is an error callback.
+In this module, a *expression* is a part of the immutable tree that describes a workflow, and not the worker's process.
+It is a `Leaf`, which is one call, or a `Chain`, a `Group` or a `Chord` of further expressions. A *signature dict* is
+Celery's form of the same thing. An *errback* is an error callback.
 
 A signature dict has six keys: ``task, args, kwargs, options, subtask_type, immutable``. Chains and groups keep their
 members in ``kwargs["tasks"]``, and chords in ``kwargs["header"]`` and ``kwargs["body"]``. Callbacks are in the options
@@ -48,10 +48,10 @@ The last two stand for maps. A map is written with None, as in Celery, whose wor
 
 
 def mapping_of(expression: Expression) -> dict[str, Any]:
-    """Convert a node to a signature dict made of plain dicts and lists, apart from the user's own values.
+    """Convert an expression to a signature dict made of plain dicts and lists, apart from the user's own values.
 
     Raises:
-        EncodeError: The node is nested too deeply.
+        EncodeError: The expression is nested too deeply.
     """
     try:
         return _mapping_of(expression)
@@ -102,15 +102,15 @@ def _mapping_of(expression: Expression) -> dict[str, Any]:
 def _expose_errbacks(expression: Chain | Chord, options: dict[str, Any]) -> None:
     """Add the error callbacks that apply to a whole chain or chord to `options`, the options of its signature dict.
 
-    In a node, only the leaves hold error callbacks. But when a chord fails and its body is a chain or a chord, Celery's
-    workers look for them only in the options of that body, so they are repeated there. When Celeriac reads them back,
-    it adds them to leaves that already have them, which changes nothing.
+    In an expression, only the leaves hold error callbacks. But when a chord fails and its body is a chain or a chord,
+    Celery's workers look for them only in the options of that body, so they are repeated there. When Celeriac reads
+    them back, it adds them to leaves that already have them, which changes nothing.
     """
     last: Expression = expression
     while isinstance(last, (Chain, Chord)) and parts_of(last):
         last = parts_of(last)[-1]
     if isinstance(last, Leaf):
-        # An error callback belongs to the whole node if every step has it, so that adding it again changes nothing.
+        # An error callback belongs to the whole expression if every step has it, so adding it again changes nothing.
         shared = [
             _mapping_of(errback) for errback in last.errlinks if add_error_link(expression, errback) == expression
         ]
@@ -147,8 +147,8 @@ def plain_list(signatures: Sequence[Union[Expression, Mapping[str, Any]]] | None
 
 
 def expression_of(signature: object) -> Expression:
-    """Convert a signature to a node. Raise `DecodeError` if it is not a valid signature."""
-    expression = getattr(signature, "node", None)
+    """Convert a signature to an expression. Raise `DecodeError` if it is not a valid signature."""
+    expression = getattr(signature, "expression", None)
     if isinstance(expression, EXPRESSIONS):
         return expression
     try:
@@ -238,7 +238,7 @@ def chunked(task: Expression, it: Iterable[Any], size: int, options: Mapping[str
 
 
 def with_links(expression: Expression, options: Mapping[str, Any]) -> Expression:
-    """Return the node with the `link` and `link_error` callbacks in `options` added. May raise `DecodeError`."""
+    """Return the expression with the `link` and `link_error` callbacks in `options` added. May raise `DecodeError`."""
     for callback in as_signatures(options.get("link")):
         expression = add_link(expression, expression_of(callback))
     for errback in as_signatures(options.get("link_error")):

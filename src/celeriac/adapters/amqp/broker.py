@@ -196,7 +196,7 @@ class AmqpBroker(Broker):
             store_id=address.store_id,
             admin_sees_all=False,
             pauses=self.state.has_store,
-            requeue_position="last" if kind == "quorum" else "place",
+            requeue_position="last" if kind == "quorum" else "original",
             crash_requeue_position="last",
             run_tracking="reported",
             report_s=0.5,  # most reports need no request, and they decide which waiting deliveries go back

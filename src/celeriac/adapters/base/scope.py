@@ -15,12 +15,12 @@ from functools import lru_cache
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac._core.model.ports import AtomicKvStore, Broker, StateBackend
 from celeriac._core.model.ports.markers import ScopeCheck
-from celeriac._core.model.stores.state_keys import KEY_FAMILIES, Owner, lasting_prefixes
+from celeriac._core.model.stores.state_keys import KEY_FAMILIES, SharedBy, lasting_prefixes
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.identity import BrokerIdentity, short_digest
 from celeriac.adapters.base.left_behind import LeftBehind, note_lasting
 
-_SCOPED_PREFIXES = tuple(prefix for prefix, owner in KEY_FAMILIES.items() if owner is Owner.BROKER)
+_SCOPED_PREFIXES = tuple(prefix for prefix, owner in KEY_FAMILIES.items() if owner is SharedBy.BROKER)
 
 
 def identity_in(

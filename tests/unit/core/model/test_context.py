@@ -64,9 +64,9 @@ ATTRIBUTES = [
 ]
 
 
-def received(policy=None, place=None, redelivered=False, **fields):
+def received(policy=None, environment=None, redelivered=False, **fields):
     fields = RequestFields(**{"id": "id-1", "task": "proj.add", "queue": "celery"} | fields)
-    return context_of(fields, policy or TaskPolicy("proj.add"), place or RunEnvironment("node@here"), redelivered)
+    return context_of(fields, policy or TaskPolicy("proj.add"), environment or RunEnvironment("node@here"), redelivered)
 
 
 @pytest.mark.parametrize("name", ATTRIBUTES)
@@ -97,11 +97,11 @@ def test_delivery_info_names_queue_priority_and_whether_it_came_before():
 
 
 def test_limits_fall_back_from_message_to_task_to_worker():
-    place = RunEnvironment("node", time_limit_s=30, soft_time_limit_s=20)
+    environment = RunEnvironment("node", time_limit_s=30, soft_time_limit_s=20)
     policy = TaskPolicy("proj.add", time_limit_s=10)
-    context = received(policy, place)
+    context = received(policy, environment)
     assert (context.timelimit, context.time_limit, context.soft_time_limit) == ([None, None], 10, 20)
-    context = received(policy, place, time_limit_s=5, soft_time_limit_s=0.5)
+    context = received(policy, environment, time_limit_s=5, soft_time_limit_s=0.5)
     assert (context.timelimit, context.time_limit, context.soft_time_limit) == ([5, 0.5], 5, 0.5)
 
 

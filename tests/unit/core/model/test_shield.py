@@ -41,7 +41,7 @@ def test_a_deferred_interrupt_is_raised_by_the_outermost_leave():
     assert (shield.inside, shield.pending_interrupt) == (0, None)
 
 
-def test_an_interrupt_outside_the_guard_is_sent_unless_its_target_is_closed():
+def test_an_interrupt_outside_the_shield_is_sent_unless_its_target_is_closed():
     shield, sent = Shield(), []
     assert shield.interrupt(BrokenIn(), lambda: True, lambda: sent.append(1))
     assert sent == [1]
@@ -70,7 +70,7 @@ def test_enter_waits_while_another_thread_is_deciding_to_interrupt():
     assert shield.inside == 1
 
 
-def test_an_interrupt_raised_during_enter_leaves_the_guard_unentered():
+def test_an_interrupt_raised_during_enter_leaves_the_shield_unentered():
     results: list[tuple[int, bool]] = []
 
     def enter() -> None:
@@ -104,7 +104,7 @@ def test_an_interrupt_that_was_already_raised_does_not_block_enter():
     assert (shield.inside, shield.pending_interrupt) == (1, None)
 
 
-def test_no_interrupt_is_raised_after_the_guard_is_closed():
+def test_no_interrupt_is_raised_after_the_shield_is_closed():
     outcomes = []
 
     def work() -> None:
@@ -147,7 +147,7 @@ def test_no_interrupt_is_raised_after_the_guard_is_closed():
     assert len(outcomes) == 30
 
 
-def test_each_thread_has_a_guard_of_its_own():
+def test_each_thread_has_a_shield_of_its_own():
     seen = []
     thread = threading.Thread(target=lambda: seen.append(shields.mine))
     thread.start()
@@ -156,7 +156,7 @@ def test_each_thread_has_a_guard_of_its_own():
     assert shields.mine is shields.mine
 
 
-def test_a_finalizer_finds_a_guard_while_that_of_its_thread_is_being_made():
+def test_a_finalizer_finds_a_shield_while_that_of_its_thread_is_being_made():
     """The collector may run one at any allocation; a profiler stands in for it."""
     seen = []
 

@@ -12,8 +12,8 @@ def leaf(task_id):
     return Leaf("job", (), {}, {"task_id": task_id})
 
 
-def frozen(node, task_id=None):
-    return freeze(node, map(str, count()).__next__, task_id)
+def frozen(expression, task_id=None):
+    return freeze(expression, map(str, count()).__next__, task_id)
 
 
 def test_the_id_of_a_chain_replaces_that_of_its_last_step():

@@ -1,4 +1,4 @@
-"""Envelopes: places, what no envelope can hold, and what foreign ones leave to guess."""
+"""Envelopes: levels, what no envelope can hold, and what foreign ones leave to guess."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def foreign(headers=None, body="[[2,3],{},{}]", properties=None, **more):
     return json.dumps({"headers": headers, "body": body, "properties": properties or {}, **more}).encode()
 
 
-# ---------------------------------------------------------------- places
+# ---------------------------------------------------------------- levels
 
 
 @pytest.mark.parametrize(
-    ("priority", "step"),
+    ("priority", "level"),
     [
         (0, 0),
         (1, 0),
@@ -52,8 +52,8 @@ def foreign(headers=None, body="[[2,3],{},{}]", properties=None, **more):
         ("low", 9),
     ],
 )
-def test_a_priority_is_rounded_down_to_its_step(priority, step):
-    assert list_level(priority, STEPS) == list_level(priority, list(STEPS)) == step
+def test_a_priority_is_rounded_down_to_its_level(priority, level):
+    assert list_level(priority, STEPS) == list_level(priority, list(STEPS)) == level
 
 
 def test_custom_priority_steps_are_supported():

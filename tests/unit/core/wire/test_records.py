@@ -59,7 +59,7 @@ def test_the_template_writes_what_the_serializer_would(children, ids):
     assert records.encode_success(head, "ü", 1.0).payload == JSON.dumps(meta)
 
 
-def test_a_result_that_cannot_be_encoded_is_an_encode_error_with_its_place():
+def test_a_result_that_cannot_be_encoded_is_an_encode_error_with_its_path():
     for head in (HEAD, records.RecordHead("i1", extended=records.ExtendedFields("t"))):
         with pytest.raises(EncodeError, match=r"object of type object is not JSON serializable"):
             records.encode_success(head, [object()], 1.0)

@@ -113,7 +113,7 @@ def test_a_type_registered_without_a_marker_arrives_as_its_encoded_value():
         ([0, 10**5000], r"\[1\]: object of type int is not JSON serializable \(ValueError"),
     ],
 )
-def test_an_unserializable_part_is_named_by_its_place(value, message):
+def test_an_unserializable_part_is_named_by_its_path(value, message):
     with pytest.raises(EncodeError, match=message):
         JSON.dumps(value)
 

@@ -78,7 +78,7 @@ def _app_with_results_at(app: Celeriac, url: str) -> Celeriac:
     if url not in apps:
         other = Celery(app.main, set_as_current=False)
         changes = {"result_backend": url, "override_backends": _BUILT_IN}
-        other.conf = _FixedSettings(changes, app.conf.without_defaults, owner=other)
+        other.conf = _FixedSettings(changes, app.conf.without_defaults, bound_app=other)
         apps[url] = other
     return apps[url]
 

@@ -24,7 +24,7 @@ Signature = Mapping[str, Any]
 """A signature in its wire form: ``task, args, kwargs, options, subtask_type, immutable``."""
 
 Linked = Union[Signature, Expression]
-"""A callback or chain step. Encoding converts a node to its wire form."""
+"""A callback or chain step. Encoding converts an expression to its wire form."""
 
 
 class Call(Struct, frozen=True, gc=False, kw_only=True):

@@ -29,19 +29,19 @@ if sys.version_info >= (3, 14):
             function, follow_wrapped=_is_variadic(function), annotation_format=annotationlib.Format.STRING
         )
 
-    def _annotations(owner: Any) -> dict[str, Any]:
+    def _annotations(annotated: Any) -> dict[str, Any]:
         try:
-            return annotationlib.get_annotations(owner, format=annotationlib.Format.FORWARDREF)
+            return annotationlib.get_annotations(annotated, format=annotationlib.Format.FORWARDREF)
         except Exception:  # noqa: BLE001 - one annotation raised; as strings, the others can still be resolved
-            return annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
+            return annotationlib.get_annotations(annotated, format=annotationlib.Format.STRING)
 
 else:
 
     def _signature(function: Callable[..., Any]) -> inspect.Signature:
         return inspect.signature(function, follow_wrapped=_is_variadic(function))
 
-    def _annotations(owner: Any) -> dict[str, Any]:
-        return inspect.get_annotations(owner)
+    def _annotations(annotated: Any) -> dict[str, Any]:
+        return inspect.get_annotations(annotated)
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
@@ -72,7 +72,8 @@ def wrapper_keeps_self(function: Callable[..., Any]) -> bool:
 def wrapper_may_keep_self(function: Callable[..., Any]) -> bool:
     """Return whether a bound method is a wrapper, such as ``(task, *args)``, of a function that may not take the task.
 
-    The function does take it if its first parameter has the same name as the wrapper's, or a usual one such as ``self``.
+    The function does take it if its first parameter has the same name as the wrapper's, or a usual one such as
+    ``self``.
     """
     if not hasattr(function, "__wrapped__"):
         return False
@@ -139,14 +140,14 @@ def annotated_names(cls: type) -> set[str]:
     return {name for base in cls.__mro__ for name in _annotations(base)}
 
 
-def resolved_hints(owner: Any) -> dict[str, Any]:
+def resolved_hints(annotated: Any) -> dict[str, Any]:
     """Resolve each annotation of a function, or of a class and its bases, on its own.
 
     Returns:
         Types by parameter or attribute name. An annotation that cannot be resolved is left out.
     """
     hints: dict[str, Any] = {}
-    for one in reversed(owner.__mro__) if isinstance(owner, type) else (inspect.unwrap(owner),):
+    for one in reversed(annotated.__mro__) if isinstance(annotated, type) else (inspect.unwrap(annotated),):
         if isinstance(one, type):
             scope = {**vars(one), **getattr(sys.modules.get(one.__module__), "__dict__", {})}
         else:
@@ -154,22 +155,22 @@ def resolved_hints(owner: Any) -> dict[str, Any]:
         type_params = {param.__name__: param for param in getattr(one, "__type_params__", ())}
 
         # Decorators copy annotations, and may change them.
-        for name, annotation in _annotations(one if isinstance(one, type) else owner).items():
+        for name, annotation in _annotations(one if isinstance(one, type) else annotated).items():
             try:
                 hints[name] = _resolved(annotation, scope, type_params)
             except Exception:  # noqa: BLE001 - annotations are user code
                 hints.pop(name, None)
 
-    convert = getattr(owner, "__dict__", {}).get(CONVERT_HINTS)
+    convert = getattr(annotated, "__dict__", {}).get(CONVERT_HINTS)
     return hints if convert is None else convert(hints)
 
 
 def _resolved(annotation: Any, scope: dict[str, Any], type_params: dict[str, Any]) -> Any:
-    holder = SimpleNamespace(__annotations__={"hint": annotation})
-    hint = typing.get_type_hints(holder, scope, type_params, include_extras=True)["hint"]
+    namespace = SimpleNamespace(__annotations__={"hint": annotation})
+    hint = typing.get_type_hints(namespace, scope, type_params, include_extras=True)["hint"]
     if sys.version_info < (3, 11):  # it leaves the string in list["Order"] as it is
-        holder.__annotations__["hint"] = _with_forward_refs(hint)
-        hint = typing.get_type_hints(holder, scope, type_params, include_extras=True)["hint"]
+        namespace.__annotations__["hint"] = _with_forward_refs(hint)
+        hint = typing.get_type_hints(namespace, scope, type_params, include_extras=True)["hint"]
     return hint
 
 

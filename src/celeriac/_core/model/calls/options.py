@@ -26,7 +26,7 @@ class Option(Struct, frozen=True):
     """One row of the table: where an option may be given, how it is checked, and what it sets."""
 
     name: str
-    places: frozenset[str]
+    given_in: frozenset[str]
     """Where the option may be given: `CALL`, `TASK`, `BOTH` or `ENGINE`."""
     kind: str = ""
     """The kind of value, which selects a check in `celeriac._core.rules.options` or `celeriac._client.declaration`."""
@@ -58,7 +58,7 @@ class Option(Struct, frozen=True):
 
 
 _ROWS = (
-    # Identity and place in a workflow
+    # Identity and position in a workflow
     Option("task_id", CALL, "text", field="id"),
     Option("root_id", CALL, "text", field="root_id", is_header=True),
     Option("parent_id", CALL, "text", field="parent_id", is_header=True),
@@ -194,9 +194,9 @@ _ROWS = (
 
 OPTIONS: Mapping[str, Option] = {option.name: option for option in _ROWS}
 
-CALL_OPTIONS = frozenset(option.name for option in _ROWS if "call" in option.places)
+CALL_OPTIONS = frozenset(option.name for option in _ROWS if "call" in option.given_in)
 """The options of `apply_async`. Any other name becomes a message property."""
-TASK_OPTIONS = frozenset(option.name for option in _ROWS if "task" in option.places)
+TASK_OPTIONS = frozenset(option.name for option in _ROWS if "task" in option.given_in)
 """The options of a task. Any other name in its decorator becomes an attribute of the task."""
 ADDED_OPTIONS = frozenset(option.name for option in _ROWS if option.is_added)
 """The task options that Celery lacks."""

@@ -50,16 +50,16 @@ _CHILDREN_PER_SHARED_CHILD = 12
 Half of them may be finishing their jobs after recycling. The others replace children that are stuck.
 """
 ISOLATED_CHILDREN_MAX = 80
-"""How many children of a pool may run suspect jobs at once: a few, and one more for each whose job waits for results.
+"""How many children of a pool may run isolated jobs at once: a few, and one more for each whose job waits for results.
 
-A job is *suspect* if it may have crashed a process that ran several jobs. It must then run in a child of its own.
+A job is *isolated* if it may have crashed a process that ran several jobs. It must then run in a child of its own.
 """
 
 
 class KeyField(Struct, frozen=True):
-    """One step from an argument to a value inside it: a field of a model, or a key of a mapping.
+    """One access to a value inside an argument: a field of a model, or a key of a mapping.
 
-    For ``request.tenant``, the `KeyArgument` has one such step, named ``tenant``.
+    For ``request.tenant``, the `KeyArgument` has one such access, named ``tenant``.
     """
 
     name: str
@@ -70,7 +70,7 @@ class KeyField(Struct, frozen=True):
 
 
 class KeyArgument(Struct, frozen=True):
-    """The place in a call's arguments from which one value of a key is read.
+    """The position in a call's arguments from which one value of a key is read.
 
     Options such as `limit_by` and `fair_by` name parameters of the task, or fields of them. Each name is resolved
     against the task's signature once, so that the value can be found in any call, whether it is passed by position or
@@ -142,7 +142,7 @@ class TaskLimits(Struct, frozen=True):
 
     @property
     def has_rate(self) -> bool:
-        """Whether one of the limits is a rate, whose turn is used up even by a call that ends at once."""
+        """Whether one of the limits is a rate, whose token is used up even by a call that ends at once."""
         return bool(self.interval_s) or any(limit.interval_s for limit in self.shared)
 
 

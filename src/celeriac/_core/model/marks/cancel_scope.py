@@ -3,17 +3,17 @@
 A revocation ends one call and the work that runs in its name, but all that it stores is the id of that call and a time.
 A message therefore has a *cancel scope*, in the header ``cancel_scope``, which says two things:
 
-- Its *owners* are the ids of the calls in whose name it runs: its workflow, a task that it replaces, or a durable task
-  that has called it. It is revoked if its own id or one of these is.
+- Its *ancestors* are the ids of the calls in whose name it runs: its workflow, a task that it replaces, or a durable
+  task that has called it. It is revoked if its own id or one of these is.
 - The time of its call tells a revoked call from a later one with the same id.
 
 A single call with a generated id needs neither, and has no such header.
 
 The header is a text of words that are separated by spaces, so that scripts in a server can read it. The first word is
 the time in POSIX milliseconds, or ``-`` if that is unknown. For a periodic run, ``due:`` precedes it. The other words
-are the percent-encoded owners, the outermost first. The word ``!`` may follow them; see `is_interruptible`.
+are the percent-encoded ancestors, the outermost first. The word ``!`` may follow them; see `is_interruptible`.
 Last come the ids in `CancelScope.watched`, each directly after an ``@``. They have no part in revocations.
-This header has a time, the owner ``order 17``, the word ``!`` and one watched id::
+This header has a time, the ancestor ``order 17``, the word ``!`` and one watched id::
 
     1798958400500 order%2017 ! @invoice-4
 """
@@ -66,15 +66,15 @@ class CancelScope(Struct, frozen=True, gc=False):
     def encode(self) -> str:
         """Return the text of the header."""
         time = _UNKNOWN_TIME if self.sent_at is None else str(int(self.sent_at * 1000))
-        words = [quote(owner, safe="", errors="replace") for owner in self.ancestors]
+        words = [quote(ancestor, safe="", errors="replace") for ancestor in self.ancestors]
         if self.is_interruptible:
             words.append(_INTERRUPTS)
         words += [_WATCHED + quote(task_id, safe="", errors="replace") for task_id in self.watched]
         return " ".join((_DUE + time if self.is_periodic else time, *words))
 
-    def within(self, owner: str) -> CancelScope:
-        """Return the scope of work that also runs in the name of `owner`."""
-        return self if self.ancestors[-1:] == (owner,) else replace(self, ancestors=(*self.ancestors, owner))
+    def within(self, ancestor: str) -> CancelScope:
+        """Return the scope of work that also runs in the name of `ancestor`."""
+        return self if self.ancestors[-1:] == (ancestor,) else replace(self, ancestors=(*self.ancestors, ancestor))
 
     def is_covered_by(self, revoked_at: float) -> bool:
         """Return whether a revocation at this POSIX time is meant for this call, and not only for an earlier one."""
@@ -128,7 +128,8 @@ def scope_of_next_step(fields: RequestFields) -> str | None:
     """Return the header for the step that follows a task, or None if that header would have only a time.
 
     The next step inherits the task's scope, with one exception. The last task of a replacement has the id of the
-    replaced task, which ends with it. That id is therefore removed from the owners and the watched ids of later steps.
+    replaced task, which ends with it. That id is therefore removed from the ancestors and the watched ids of later
+    steps.
     """
     text = fields.cancel_scope
     if text and fields.replaced_task_nesting:
@@ -152,7 +153,7 @@ def revocable_ids(*messages: Message) -> Sequence[str]:
         Their task ids, followed by the ids of the workflows and the tasks in whose name they run.
     """
     scopes = [scope_of(message) for message in messages if message.headers.find(_HEADER_BYTES) >= 0]
-    return [*[message.id for message in messages], *{owner for scope in scopes for owner in scope.ancestors}]
+    return [*[message.id for message in messages], *{ancestor for scope in scopes for ancestor in scope.ancestors}]
 
 
 def revoked_among(messages: Sequence[Message], revoked_at: Mapping[str, float]) -> frozenset[str]:
@@ -183,6 +184,6 @@ def with_revocations(delivery: Delivery, revoked_at: Mapping[str, float]) -> Del
     return replace(
         delivery,
         cancelled=True,
-        revoked_ancestors=tuple(owner for owner in scope.ancestors if owner in times),
+        revoked_ancestors=tuple(ancestor for ancestor in scope.ancestors if ancestor in times),
         reuses_revoked_id=scope.sent_at is not None and scope.sent_at > max(times.values()),
     )

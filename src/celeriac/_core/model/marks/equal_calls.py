@@ -12,7 +12,7 @@ STAMP_PROPERTY = "celeriac_call"
 """The property with the `SendStamp` as JSON. Unlike a header it is not signed, so a worker can complete it."""
 
 WAITING_PROPERTY = "celeriac_waiting"
-"""Marks a message that is only compared with others, and so takes no turn under its task's limits.
+"""Marks a message that is only compared with others, and so needs no permit under its task's limits.
 
 If it may run, the child returns a copy without the mark, which the node then admits like any other message.
 """

@@ -101,14 +101,14 @@ class BrokerAdmin(ABC):
     ) -> int:
         """Return dead letters and failures to their queues and reset their crash counts.
 
-        If the broker and the backend share a store, the failure record is deleted in the same step, so the task is
+        If the broker and the backend share a store, the failure record is deleted in the same operation, so the task is
         PENDING again.
 
         Args:
             ids: The task ids to revive.
             parked_tasks: Task names whose parked messages are all revived.
-            until_at: Leave those of `ids` that were buried later, in POSIX seconds. It is atomic with the revival. A broker
-                without `Broker.failures` ignores it, and it never applies to parked messages.
+            until_at: Leave those of `ids` that were buried later, in POSIX seconds. It is atomic with the revival. A
+                broker without `Broker.failures` ignores it, and it never applies to parked messages.
 
         Returns:
             The number of revived messages.
@@ -138,8 +138,8 @@ class BrokerAdmin(ABC):
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
         """Mark tasks as cancelled, so that their later deliveries have ``cancelled=True``.
 
-        The store also notes the time. When the broker delivers a message, it looks up its `revocable_ids`, which include
-        those of the calls in whose name it runs, and passes the times that it finds to `with_revocations`.
+        The store also notes the time. When the broker delivers a message, it looks up its `revocable_ids`, which
+        include those of the calls in whose name it runs, and passes the times that it finds to `with_revocations`.
 
         Parked messages of these tasks become ready again, so that a worker can record them as revoked.
 

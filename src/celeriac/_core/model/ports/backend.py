@@ -86,7 +86,7 @@ class Backend(StoreAdapter):
         """
 
     def write_unless_ready(self, record: Record) -> None:
-        """Like `write`, but replace no final state. A store overrides this to check and write in one atomic step."""
+        """Like `write`, but replace no final state. A store overrides this to check and write atomically."""
         (stored,) = [None] if self.facts.addressed else self.read([record.id])
         if stored is None or stored.state not in READY_STATES:
             self.write([record])
@@ -180,7 +180,8 @@ class ResultWatch(Protocol):
         """Block for up to `wait_s` seconds until a watched record appears or changes.
 
         Returns:
-            The records that are new or have changed since they were last returned. The changes of one task are in order,
+            The records that are new or have changed since they were last returned. The changes of one task are in
+            order,
                 and a final state comes last. Changes that arrive together may be merged into the latest.
                 Empty after about `wait_s`, or earlier after `wake`.
 

@@ -1,7 +1,7 @@
 """Reading and changing the messages that wait in a queue, however long it is.
 
-A message *waits* if it is ready or delayed, and not claimed. A *scan* goes through these messages in short *steps*.
-Each step returns a *cursor*, a text that only the broker understands, from which the next step continues.
+A message *waits* if it is ready or delayed, and not claimed. A *scan* goes through these messages in short *pages*.
+Each page returns a *cursor*, a text that only the broker understands, from which the next step continues.
 
 A *lane* is a part of a queue (`celeriac._core.model.ports.lanes`). An *ordered* lane delivers one message at a time, so
 a delayed message at its front holds up all those behind it.
@@ -33,7 +33,7 @@ class ScannedMessage(PeekedMessage, frozen=True, gc=False):
 
 
 class ScanPage(NamedTuple):
-    """The result of one step through a queue. It may have no messages although the scan is not over."""
+    """One page of a scan through a queue. It may have no messages although the scan is not over."""
 
     messages: Sequence[ScannedMessage]
     cursor: str | None
@@ -67,7 +67,7 @@ class QueueMeasure(NamedTuple):
 
 
 class Backlog(ABC):
-    """The part `Broker.backlog`: all waiting messages of a queue, in steps that are too short to delay workers."""
+    """The part `Broker.backlog`: all waiting messages of a queue, in pages that are too short to delay workers."""
 
     @abstractmethod
     def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanPage:
@@ -78,7 +78,7 @@ class Backlog(ABC):
         Args:
             queue: The queue to read.
             state: If given, return only messages in this state.
-            cursor: The cursor of an earlier step or message, or None to start.
+            cursor: The cursor of an earlier page or message, or None to start.
             limit: The number of messages to examine.
 
         Raises:
@@ -89,7 +89,7 @@ class Backlog(ABC):
     def change(
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
     ) -> ScanPage:
-        """Make one step of `scan` and change its messages. Return those that were changed, as they were before.
+        """Read one page of `scan` and change its messages. Return those that were changed, as they were before.
 
         Each message is changed atomically, and not at all if a worker has claimed it. It keeps its counters.
         """

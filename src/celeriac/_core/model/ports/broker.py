@@ -134,8 +134,8 @@ class Broker(StoreAdapter):
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim messages, returning as soon as at least one is available.
 
-        Claiming and leasing are one atomic step. Within a queue, higher priorities come first, then publishing order if
-        `facts.ordered`. Paused queues deliver nothing.
+        Claiming and leasing are one atomic operation. Within a queue, higher priorities come first, then publishing
+        order if `facts.ordered`. Paused queues deliver nothing.
 
         Args:
             queues: The queues to claim from. Those with messages take turns, unless ``queue_order_strategy`` applies.

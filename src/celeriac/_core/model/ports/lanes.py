@@ -58,22 +58,23 @@ class Lanes(ABC):
     each lease owner alternate between the sides, within a claim and from one claim to the next. A side that has nothing
     to deliver yields its turn.
 
-    The *keyed* side has the lanes that are not ordered, which take turns. A lane that is alone can fill a whole claim. A
-    claim interleaves the lanes that it takes from. Within a lane, messages keep their publishing order, and a released
-    one returns to its place. With `Requeue.keeps_turn`, its side and its lane also get back their turns.
+    The *keyed* side has the lanes that are not ordered, which take turns. A lane that is alone can fill a whole claim.
+    A claim interleaves the lanes that it takes from. Within a lane, messages keep their publishing order, and a
+    requeued one returns to its position. With `Requeue.keeps_turn`, its side and its lane also get back their turns.
 
     The *plain* side has the messages without a lane and the first ones of all ordered lanes, of which the
     oldest goes first. Of many ordered lanes, a claim may compare only some. Ordered lanes have the priority in the
     consumer's option ``task_default_priority``.
 
-    Of an ordered lane, only the first message is ever claimed, by any lease owner. It stays first when it is released,
-    when its lease ends, and while it is parked. A follow-up with the id, queue and lane of the settled message (a retry)
-    inherits its place, and holds up the lane until it is due. Otherwise the lane is freed by an acknowledgement, a
-    burial or a deletion, which wakes a consumer. A revived dead letter goes last. Another message with an `eta_at`
-    takes its place when it is published.
+    Of an ordered lane, only the first message is ever claimed, by any lease owner. It stays first when it is requeued,
+    when its lease ends, and while it is parked. A follow-up with the id, queue and lane of the settled message (a
+    retry) inherits its position, and holds up the lane until it is due. Otherwise the lane is freed by an
+    acknowledgement, a burial or a deletion, which wakes a consumer. A revived dead letter goes last. Another message
+    with an `eta_at` gets its position when it is published.
 
     A message that is moved to another queue keeps its lane, and never overtakes a claimed one there. A message that
-    waits for an earlier one of its lane counts as ready. An empty lane leaves nothing in the store, unless it is paused.
+    waits for an earlier one of its lane counts as ready. An empty lane leaves nothing in the store, unless it is
+    paused.
     """
 
     @abstractmethod

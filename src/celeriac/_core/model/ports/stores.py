@@ -84,7 +84,7 @@ class KvStore(ABC):
 class AtomicKvStore(KvStore):
     """A key-value store with atomic operations, sufficient for chords, locks, leader leases, tokens and flags.
 
-    Each method reads and writes in one atomic step across all threads and processes. A call that raised
+    Each method reads and writes in one atomic operation across all threads and processes. A call that raised
     `BackendUnavailable` may have taken effect.
     """
 
@@ -116,8 +116,8 @@ class AtomicKvStore(KvStore):
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
         """Replace a key's value only if it equals `old`.
 
-        Passing the same value as `old` and `new` renews the lifetime; see also `renew_lease`. The owner of a lock releases it with
-        ``new=None``.
+        Passing the same value as `old` and `new` renews the lifetime; see also `renew_lease`. Whoever holds a lock
+        releases it with ``new=None``.
 
         Args:
             key: The key to change.
@@ -136,8 +136,8 @@ class AtomicKvStore(KvStore):
     def renew_lease(self, key: str, value: bytes, ttl_s: float) -> bool:
         """Give a key a new lifetime if it has this value, and return whether it has.
 
-        It is for a holder that renews the key again and again. A store whose writes wait for replicas overrides it
-        and does not wait, so that the holder keeps the key while a replica is absent.
+        It is for a process that renews the key again and again. A store whose writes wait for replicas overrides it
+        and does not wait, so that the process keeps the key while a replica is absent.
         """
         return self.compare_and_set(key, value, value, ttl_s)
 

@@ -185,7 +185,7 @@ class JobResult(Struct, frozen=True, gc=False):
 
     `celeriac.worker.child.execute` returns it, and the child sends its contents to the node. The node commits three
     parts together: the `records` for the result store, the `follow_ups` (new messages, such as a retry or the next step
-    of a chain), and the `verdict`, which says whether the job's own message is acknowledged, released or buried.
+    of a chain), and the `verdict`, which says whether the job's own message is acknowledged, requeued or buried.
     """
 
     state: str

@@ -5,7 +5,7 @@ sends. Inside an adapter, that would leak a lock or a transaction. Adapters ther
 the exception is deferred until the thread leaves the section. Each thread has a `Shield` for this, which it reaches as
 ``shields.mine``. Code inside a critical section is *shielded*.
 
-Between two threads this needs a protocol, because checking and raising are separate steps. The interrupting thread
+Between two threads this needs a protocol, because checking and raising are separate operations. The interrupting thread
 announces its intent, then checks whether the target is in a critical section, then sends. The target marks its entry,
 then checks for an announcement. At least one of the two therefore sees the other.
 """
@@ -43,7 +43,7 @@ class Shield:
     __slots__ = ("inside", "pending_interrupt")
 
     is_green = False
-    """Whether it guards a greenlet, which shares its thread with others."""
+    """Whether it belongs to a greenlet, which shares its thread with others."""
 
     def __init__(self) -> None:
         self.inside = 0
@@ -69,12 +69,12 @@ class Shield:
     def raise_if_sent(self) -> None:
         """Raise an exception that was sent before the section was entered. Later ones are deferred.
 
-        Hot paths inline `enter`: they do ``guard.inside += 1`` and then, inside the ``try`` block that leaves the
+        Hot paths inline `enter`: they do ``shield.inside += 1`` and then, inside the ``try`` block that leaves the
         section, call this method if `pending_interrupt` is not None.
         """
         self._await_check()
         if self.pending_interrupt is InterruptPhase.SENT:
-            # The interpreter checks for an asynchronous exception at each turn of a loop. This empty loop makes it
+            # The interpreter checks for an asynchronous exception at each iteration of a loop. This empty loop makes it
             # raise one that is still on its way here, and not later, inside the critical section.
             for _ in range(2):
                 pass
@@ -84,7 +84,7 @@ class Shield:
     def leave(self) -> None:
         """Leave a critical section. After the outermost one, raise any deferred exception.
 
-        Hot paths inline this: they do ``guard.inside -= 1`` and call `out` if `pending_interrupt` is not None.
+        Hot paths inline this: they do ``shield.inside -= 1`` and call `out` if `pending_interrupt` is not None.
         """
         self.inside -= 1
         if self.pending_interrupt is not None:
@@ -127,7 +127,7 @@ class Shield:
         self.pending_interrupt = None
 
     def interrupt(self, error: BaseException, is_open: Callable[[], bool], send: Callable[[], None]) -> bool:
-        """Interrupt the guarded thread from another thread. Only one thread at a time may call this method.
+        """Interrupt the shield's thread from another thread. Only one thread at a time may call this method.
 
         Args:
             error: The exception to defer if the thread is in a critical section.
@@ -149,7 +149,7 @@ class Shield:
         return True
 
     def suspended_frame(self) -> FrameType | None:
-        """Return the frame in which the guarded greenlet waits, or None if it is running or this guards a thread."""
+        """Return the frame in which the shield's greenlet waits, or None if it is running or there is no greenlet."""
         return None
 
     def _await_check(self) -> None:
@@ -165,7 +165,7 @@ class Shields(threading.local):
     """Thread-local access to each thread's `Shield`."""
 
     mine = Shield()
-    """A fallback for finalizers that run while the thread's own guard is being created. It is never interrupted."""
+    """A fallback for finalizers that run while the thread's own shield is being created. It is never interrupted."""
 
     def __init__(self) -> None:
         self.mine = Shield()

@@ -18,7 +18,7 @@ class StreamEvent(Struct, frozen=True):
     offset: int
     """Its number in the stream, from 1. The gap ``unfinished`` repeats the number of the event before it."""
     kind: Literal["value", "discard", "gap"]
-    """An emitted value, the withdrawal of work that is repeated or dropped, or a place where values may be missing."""
+    """An emitted value, the withdrawal of work that is repeated or dropped, or a gap where values may be missing."""
     value: Any = None
     """The value or, for a gap, its reason: ``expired``, ``limit``, ``outage``, ``refused``, ``unfinished`` or ``unreadable``."""
     source: str = ""

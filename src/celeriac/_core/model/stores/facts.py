@@ -21,7 +21,7 @@ Durability = Literal["none", "process", "power", "replicas"]
 """
 
 
-RequeuePosition = Literal["place", "front", "last"]
+RequeuePosition = Literal["original", "front", "last"]
 
 
 class BrokerFacts(Struct, frozen=True):
@@ -51,7 +51,7 @@ class BrokerFacts(Struct, frozen=True):
     The records go to the backend with the same `store_id`.
     """
     claims_in_settle: bool
-    """Whether `settle(..., then_take=claim)` claims messages in the same step."""
+    """Whether `settle(..., then_take=request)` claims messages in the same operation."""
     counts_crashes: bool
     """Whether the broker keeps the count in `Delivery.crashes`."""
     cancels: bool
@@ -60,10 +60,10 @@ class BrokerFacts(Struct, frozen=True):
     """The identity of the store. A backend with the same id shares transactions with this broker."""
     body_bytes_max: int | None = None
     """The largest body in bytes that the technology accepts, or None if there is no limit."""
-    requeue_position: RequeuePosition = "place"
+    requeue_position: RequeuePosition = "original"
     """Where a returned message goes among the messages of the same queue and priority.
 
-    - `place`: To its original position.
+    - `original`: To its original position.
     - `front`: Ahead of them, the most recently returned first.
     - `last`: Behind them.
 
@@ -121,9 +121,9 @@ class BrokerFacts(Struct, frozen=True):
     It then also has the parts `admin`, `failures` and `lanes`.
     """
     is_searchable: bool = True
-    """Whether a worker may claim and release many messages to find those for a pool that has room.
+    """Whether a worker may claim and requeue many messages to find those for a pool that has room.
 
-    If False, it takes no more from a queue whose next message is for a full pool. It releases that message, which the
+    If False, it takes no more from a queue whose next message is for a full pool. It requeues that message, which the
     broker should then deliver first.
     """
     own_store_id: str = ""

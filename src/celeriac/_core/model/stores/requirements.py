@@ -1,4 +1,4 @@
-"""What an app needs from the owner of its broker, as `celeriac schema` prints it."""
+"""What an app needs from the administrator of its broker, as `celeriac schema` prints it."""
 
 from __future__ import annotations
 

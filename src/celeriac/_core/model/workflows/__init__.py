@@ -1,5 +1,5 @@
 """Chains, groups and chords as values.
 
-`canvas.py` has a workflow as a tree of nodes, `chords.py` has what a store keeps to count a chord, and `derived_ids.py`
-gives the tasks of a workflow their ids.
+`canvas.py` has a workflow as a tree of expressions, `chords.py` has what a store keeps to count a chord, and
+`derived_ids.py` gives the tasks of a workflow their ids.
 """

@@ -1,9 +1,10 @@
-"""Workflows as immutable trees of nodes.
+"""Workflows as immutable trees of expressions.
 
-A *node* is a `Leaf`, a `Chain`, a `Group` or a `Chord`, and is unrelated to the node of a worker. A workflow is
-*frozen* once each of its tasks and groups has been given an id.
+A *expression* is a `Leaf`, a `Chain`, a `Group` or a `Chord`, and is unrelated to the expression of a worker. A
+workflow is *frozen* once each of its tasks and groups has been given an id.
 
-A `Signature` wraps one node. `celeriac._core.wire.signatures` encodes nodes, and `celeriac._core.rules.workflow` interprets them.
+A `Signature` wraps one expression. `celeriac._core.wire.signatures` encodes expressions, and
+`celeriac._core.rules.workflow` interprets them.
 """
 
 from __future__ import annotations
@@ -73,13 +74,13 @@ class Chord(Struct, frozen=True):
 
 Expression = Union[Leaf, Chain, Group, Chord]
 EXPRESSIONS = (Leaf, Chain, Group, Chord)
-"""The node classes, for `isinstance`."""
+"""The expression classes, for `isinstance`."""
 
 FollowingSteps = Sequence[Any]
-"""The steps after a task, in reverse order. An item is a node or a signature."""
+"""The steps after a task, in reverse order. An item is an expression or a signature."""
 
 _KEPT = frozenset({"group_id"})
-"""Options that later values do not override once a node has them."""
+"""Options that later values do not override once an expression has them."""
 _CONFLICTS = {
     "eta": {"countdown"},
     "countdown": {"eta"},
@@ -91,7 +92,7 @@ _CONFLICTS = {
 
 
 def merge_expression_options(options: Mapping[str, Any], later: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return `options` updated with `later`, keeping the node's group id and stamps.
+    """Return `options` updated with `later`, keeping the expression's group id and stamps.
 
     *Stamps* are the options that ``stamped_headers`` lists. An earlier option is dropped if it conflicts with a later
     one, as ``countdown`` does with ``eta``.
@@ -112,10 +113,10 @@ def apply_partial(
     kwargs: Mapping[str, Any] | None = None,
     options: Mapping[str, Any] | None = None,
 ) -> Expression:
-    """Return the node with `args` prepended and with `kwargs` and `options` overriding its own.
+    """Return the expression with `args` prepended and with `kwargs` and `options` overriding its own.
 
-    An immutable node takes only the options. A chain passes arguments to its first step, a group to every member, and a
-    chord to its header.
+    An immutable expression takes only the options. A chain passes arguments to its first step, a group to every member,
+    and a chord to its header.
     """
     if options:
         expression = replace(expression, options=merge_expression_options(expression.options, options))
@@ -138,7 +139,7 @@ def apply_partial(
 
 
 def set_immutable(expression: Expression, immutable: bool) -> Expression:
-    """Return the node with `immutable` set, also on every member of a group or chord header."""
+    """Return the expression with `immutable` set, also on every member of a group or chord header."""
     if isinstance(expression, Group):
         members = tuple(set_immutable(member, immutable) for member in expression.members)
         return replace(expression, immutable=immutable, members=members)
@@ -148,13 +149,13 @@ def set_immutable(expression: Expression, immutable: bool) -> Expression:
 
 
 def add_link(expression: Expression, callback: Expression) -> Expression:
-    """Return the node with a success callback added, unless it already has that callback.
+    """Return the expression with a success callback added, unless it already has that callback.
 
     A chain passes the callback to its last step and a chord to its body. A group passes it to its first member and
     makes it immutable, so the callback does not receive that member's result.
 
     Raises:
-        ValueError: The node is an empty chain or group.
+        ValueError: The expression is an empty chain or group.
     """
     if isinstance(expression, Leaf):
         return expression if callback in expression.links else replace(expression, links=(*expression.links, callback))
@@ -175,13 +176,13 @@ def add_link(expression: Expression, callback: Expression) -> Expression:
 
 
 def add_error_link(expression: Expression, errback: Expression, *, on_headers: bool = False) -> Expression:
-    """Return the node with an error callback added.
+    """Return the expression with an error callback added.
 
     A chain adds it to every step and a group to every member. A chord adds it to the body, which fails when a header
     task fails, and with `on_headers` also to the header tasks.
 
     Raises:
-        ValueError: The node is an empty chain or group.
+        ValueError: The expression is an empty chain or group.
     """
     if isinstance(expression, Leaf):
         return (
@@ -205,7 +206,7 @@ def add_error_link(expression: Expression, errback: Expression, *, on_headers: b
 
 
 def parts_of(expression: Expression) -> tuple[Expression, ...]:
-    """Return the direct children of a node, not including its callbacks."""
+    """Return the direct children of an expression, not including its callbacks."""
     if isinstance(expression, Leaf):
         return ()
     if isinstance(expression, Chord):
@@ -214,7 +215,7 @@ def parts_of(expression: Expression) -> tuple[Expression, ...]:
 
 
 def tasks_of(expression: Expression) -> list[Leaf]:
-    """Return the tasks of a node in order, without callbacks."""
+    """Return the tasks of an expression in order, without callbacks."""
     tasks: list[Leaf] = []
     stack = [expression]
     while stack:
@@ -227,7 +228,7 @@ def tasks_of(expression: Expression) -> list[Leaf]:
 
 
 def with_part(expression: Expression, at: int, part: Expression) -> Expression:
-    """Return the node with the child at index `at` of `parts_of` replaced by `part`."""
+    """Return the expression with the child at index `at` of `parts_of` replaced by `part`."""
     if isinstance(expression, Chain):
         return replace(expression, steps=_exchanged(expression.steps, at, part))
     if isinstance(expression, Chord):
@@ -237,7 +238,7 @@ def with_part(expression: Expression, at: int, part: Expression) -> Expression:
 
 
 def with_tasks(expression: Expression, change: Callable[[Leaf], Leaf]) -> Expression:
-    """Return the node with `change` applied to each task, but not to callbacks."""
+    """Return the expression with `change` applied to each task, but not to callbacks."""
     if isinstance(expression, Leaf):
         return change(expression)
     if isinstance(expression, Chain):
@@ -254,12 +255,12 @@ def _members_changed(group: Group, change: Callable[[Leaf], Leaf]) -> Group:
 
 
 def is_empty(expression: Expression) -> bool:
-    """Return whether the node contains no task."""
+    """Return whether the expression contains no task."""
     return not isinstance(expression, Leaf) and all(is_empty(part) for part in parts_of(expression))
 
 
 def has_chord(expression: Expression) -> bool:
-    """Return whether the node is or contains a chord."""
+    """Return whether the expression is or contains a chord."""
     return isinstance(expression, Chord) or any(map(has_chord, parts_of(expression)))
 
 

@@ -2,9 +2,9 @@
 
 Whoever knows an id can read that result, so it must not be possible to compute one id from another without the seed.
 
-An id is a version 8 UUID, ``TTTTTTTT-TBBB-8BBP-PPPP-SSSSSSSSSSSS``. The time ``T`` and the arbitrary digits ``B`` are its
-*block*, which all ids of a sequence share. ``P`` is its position in the block, and ``S`` is a hash of both and of the seed.
-For example, ``2da4ac68-ee0b-8d00-8002-0a6a8093eb16`` is at position 2 of the block ``2da4ac68-ee0b-8d0``.
+An id is a version 8 UUID, ``TTTTTTTT-TBBB-8BBP-PPPP-SSSSSSSSSSSS``. The time ``T`` and the arbitrary digits ``B`` are
+its *block*, which all ids of a sequence share. ``P`` is its position in the block, and ``S`` is a hash of both and of
+the seed. For example, ``2da4ac68-ee0b-8d00-8002-0a6a8093eb16`` is at position 2 of the block ``2da4ac68-ee0b-8d0``.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _DIGITS = "0123456789abcdef"
 _ROW_SIZE = 16
 """How many ids take their ``S`` from one hash, which is the costly part. Their positions differ in the last digit."""
 _HASH_CHARS = 12
-_HASH_AT = [slice(place * _HASH_CHARS, (place + 1) * _HASH_CHARS) for place in range(_ROW_SIZE)]
+_HASH_AT = [slice(column * _HASH_CHARS, (column + 1) * _HASH_CHARS) for column in range(_ROW_SIZE)]
 _SPREAD_MS = 4096
 """By how much the time of a block may be earlier than the time in the id from which the block is derived.
 
@@ -79,11 +79,11 @@ class DerivedIds:
     def __call__(self) -> str:
         """Return the next id."""
         count = self._count
-        place = count % _ROW_SIZE
-        if not place:
+        column = count % _ROW_SIZE
+        if not column:
             self._begin_row(count)
         self._count = count + 1
-        return f"{self._prefix}{_DIGITS[place]}-{self._hashes[_HASH_AT[place]]}"
+        return f"{self._prefix}{_DIGITS[column]}-{self._hashes[_HASH_AT[column]]}"
 
     def _begin_row(self, count: int) -> None:
         if not self.seed:
@@ -140,8 +140,8 @@ def _row(block: str, position: int, seed: str) -> tuple[str, str]:
 def id_at(block: str, position: int, seed: str) -> str:
     """Return the id at a position of a block."""
     prefix, hashes = _row(block, position, seed)
-    place = position % _ROW_SIZE
-    return f"{prefix}{_DIGITS[place]}-{hashes[_HASH_AT[place]]}"
+    column = position % _ROW_SIZE
+    return f"{prefix}{_DIGITS[column]}-{hashes[_HASH_AT[column]]}"
 
 
 def is_derived(task_id: str) -> bool:

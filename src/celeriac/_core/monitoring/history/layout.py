@@ -91,7 +91,8 @@ def _term(*parts: str) -> bytes:
 def filter_terms(name: str | None, state: str | None, queue: str | None) -> list[bytes]:
     r"""Return the index terms for these values, starting with the one that probably lists the fewest segments.
 
-    For the failures of ``shop.pay`` they are ``b"s\x01FAILURE\x01shop.pay"``, ``b"s\x01FAILURE"`` and ``b"n\x01shop.pay"``.
+    For the failures of ``shop.pay`` they are ``b"s\x01FAILURE\x01shop.pay"``, ``b"s\x01FAILURE"`` and
+    ``b"n\x01shop.pay"``.
     """
     terms = [_term(kind, value) for kind, value in (("n", name), ("q", queue)) if value]
     # Most runs succeed, so the term of that state comes last, and that of any other state first.
@@ -119,9 +120,9 @@ def id_term(task_id: str) -> bytes:
     return _term("i", _id_prefix(task_id))
 
 
-def activity_term(step_s: int) -> bytes:
+def activity_term(interval_s: int) -> bytes:
     """Return the term of the activity in intervals of this length."""
-    return b"c%d" % step_s
+    return b"c%d" % interval_s
 
 
 def encode_segment(runs: Sequence[TaskRun]) -> dict[bytes, bytes]:

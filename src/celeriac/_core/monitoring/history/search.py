@@ -210,17 +210,17 @@ class TaskHistory:
         ]
         return sorted(found, key=_END_TIME)
 
-    def activity(self, step_s: int, since_at: float) -> dict[int, Activity]:
+    def activity(self, interval_s: int, since_at: float) -> dict[int, Activity]:
         """Return the activity of all workers by the start of its interval, in POSIX seconds.
 
         Args:
-            step_s: The length of an interval: 5 (kept for an hour), 60 (for a day) or 3600 (for 30 days).
+            interval_s: The length of an interval: 5 (kept for an hour), 60 (for a day) or 3600 (for 30 days).
             since_at: The start of the first interval.
         """
-        if step_s not in ACTIVITY_KEPT_S:
-            raise ValueError(f"step_s={step_s} must be one of {', '.join(map(str, ACTIVITY_KEPT_S))}")
+        if interval_s not in ACTIVITY_KEPT_S:
+            raise ValueError(f"interval_s={interval_s} must be one of {', '.join(map(str, ACTIVITY_KEPT_S))}")
         store = self.store()
-        term = activity_term(step_s)
+        term = activity_term(interval_s)
         keys = store.scan_sorted((key_at(term, since_at), key_at(term, None)), _ACTIVITY_ROWS_MAX, reverse=True)
         found: dict[int, Activity] = {}
         for value in store.read_sorted(keys):

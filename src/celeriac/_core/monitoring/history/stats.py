@@ -73,10 +73,10 @@ class StatsWriter:
         self._add(at, table, _DISCARDED_SUFFIX, has_values=False)
 
     def _add(self, at: float, table: SummaryTable, suffix: str, *, has_values: bool) -> None:
-        for step_s, count in INTERVALS_KEPT.items():
-            key = _key(step_s, int(at // step_s * step_s), suffix)
+        for interval_s, count in INTERVALS_KEPT.items():
+            key = _key(interval_s, int(at // interval_s * interval_s), suffix)
             if key not in self._unwritten:
-                self._unwritten[key] = _Addition(key, ttl_s=step_s * (count + 1), has_values=has_values)
+                self._unwritten[key] = _Addition(key, ttl_s=interval_s * (count + 1), has_values=has_values)
             _merge(self._unwritten[key].table, table, has_values=has_values)
         while len(self._unwritten) > _UNWRITTEN_MAX:
             del self._unwritten[next(iter(self._unwritten))]
@@ -109,24 +109,24 @@ class StatsWriter:
         return self._kv.compare_and_set(addition.key, old, msgspec.msgpack.encode(stored), addition.ttl_s)
 
 
-def read_tables(kv: KvStore, step_s: int, starts: Sequence[int], task: str | None = None) -> list[SummaryTable]:
+def read_tables(kv: KvStore, interval_s: int, starts: Sequence[int], task: str | None = None) -> list[SummaryTable]:
     """Return a table for each interval that begins at one of `starts`.
 
     Without `task`, a table has a row for each task, which includes its discarded calls. With `task`, it has a row for
     each value of that task.
     """
-    keys = [_key(step_s, at, _suffix_of(task)) for at in starts]
+    keys = [_key(interval_s, at, _suffix_of(task)) for at in starts]
     if task is None:
-        keys += [_key(step_s, at, _DISCARDED_SUFFIX) for at in starts]
+        keys += [_key(interval_s, at, _DISCARDED_SUFFIX) for at in starts]
     tables = [_decode(data).table for data in kv.get_many(keys)]
     for index, discarded in enumerate(tables[len(starts) :]):
         tables[index].add(discarded)
     return tables[: len(starts)]
 
 
-def _key(step_s: int, at: int, suffix: str) -> str:
+def _key(interval_s: int, at: int, suffix: str) -> str:
     """Return the key of an interval, such as ``stats:60:1700000040:discarded``: its length, its start and the suffix."""
-    return f"stats:{step_s}:{at}{suffix}"
+    return f"stats:{interval_s}:{at}{suffix}"
 
 
 def _suffix_of(task: str | None) -> str:

@@ -1,8 +1,8 @@
-"""The tasks that a message names as following its own, and its place in its workflow.
+"""The tasks that a message names as following its own, and its position in its workflow.
 
 A workflow has no record of its own, so both are read from the signatures and the ids in a message. A workflow is known
-by its *end*: the task or the group that runs last, whose id the sender gets. A task's *place* (`WorkflowPosition`) names
-that end, and says whether the task is the end, is a member of it, or comes before it.
+by its *end*: the task or the group that runs last, whose id the sender gets. A task's *position* (`WorkflowPosition`)
+names that end, and says whether the task is the end, is a member of it, or comes before it.
 
 The ids that Celeriac generates for a workflow are *sequential*, or *derived*. They share a prefix, their *block*, and
 sort by their *position* in it. The id of a group follows those of its members, and the id of a chord's body follows
@@ -29,7 +29,7 @@ from celeriac._core.wire.signatures import expression_of, iter_task_ids
 
 _NESTING_MAX = 200
 _KNOWN_MAX = 1000
-"""Small, because places stay after their workflows have ended. A forgotten one only costs decoding a message."""
+"""Small, because positions stay after their workflows have ended. A forgotten one only costs decoding a message."""
 
 
 def following_steps(request: RequestFields) -> list[WorkflowStep]:
@@ -69,7 +69,7 @@ def _walk_from(request: RequestFields) -> _Walk:
 def workflow_position_of(
     head: Head, request: RequestFields | None, sent: Sequence[Message] = ()
 ) -> WorkflowPosition | None:
-    """Return the place of a task in its workflow, or None if it is in none.
+    """Return the position of a task in its workflow, or None if it is in none.
 
     A workflow that a durable task has sent with `durable.call` does not count as one. It is a part of that task, which
     handles its failures. Such a workflow ends in `NOTIFY_TASK`, which reports its outcome to the durable task.
@@ -94,11 +94,11 @@ def workflow_position_of(
 
 
 class KnownPositions:
-    """A cache of the places of recent runs.
+    """A cache of the positions of recent runs.
 
-    Finding a place requires decoding a message. But all header tasks of a chord have the same place, and the steps of a
-    chain have the same end. So once one of their messages has been decoded, the others need not be if their runs
-    succeed.
+    Finding a position requires decoding a message. But all header tasks of a chord have the same position, and the
+    steps of a chain have the same end. So once one of their messages has been decoded, the others need not be if their
+    runs succeed.
     """
 
     def __init__(self) -> None:
@@ -106,7 +106,7 @@ class KnownPositions:
         """By the group id for the header tasks of a chord, and by the block of sequential ids for a chain."""
 
     def add(self, head: Head, request: RequestFields, position: WorkflowPosition) -> None:
-        """Remember the place that a message has given."""
+        """Remember the position that a message has given."""
         if len(self._positions) >= _KNOWN_MAX:
             self._positions.clear()
         if head.group and request.chord is not None and head.id < head.group:
@@ -115,7 +115,7 @@ class KnownPositions:
             self._positions[block_of(head.id)] = WorkflowPosition(position.end_id, position.end_name)
 
     def get(self, head: Head, sent: Sequence[Message]) -> WorkflowPosition | None:
-        """Return the place of a successful run, or None if its message has to be decoded."""
+        """Return the position of a successful run, or None if its message has to be decoded."""
         if head.group:
             # The id of a member comes before that of its group, and the id of the body after it.
             is_member = not sent and head.id < head.group and in_same_block(head.id, head.group)
@@ -127,7 +127,7 @@ class KnownPositions:
 
 
 def _position_in(request: RequestFields) -> WorkflowPosition | None:
-    """Return the place that a decoded message gives its task, or None if the task is in no workflow."""
+    """Return the position that a decoded message gives its task, or None if the task is in no workflow."""
     following = request.chord or (request.chain[0] if request.chain else None)  # a chain is in reverse order
     groups: tuple[str, ...] = (request.group,) if request.group else ()
     if following is not None:
@@ -146,7 +146,7 @@ def _position_in(request: RequestFields) -> WorkflowPosition | None:
 
 
 def _position_at_end(request: RequestFields, groups: tuple[str, ...]) -> WorkflowPosition:
-    """Return the place of a task that no other follows."""
+    """Return the position of a task that no other follows."""
     group_id = _final_group({"task_id": request.id, "group_id": request.group, "group_index": request.group_index})
     if group_id is None or not in_same_block(request.id, group_id):
         return WorkflowPosition(group_id or request.id, request.task, "last", group_ids=groups)
@@ -193,27 +193,27 @@ class _End(NamedTuple):
 def _end_of(signature: Any) -> _End:
     """Return the task or the group that runs last if the workflow continues with `signature`.
 
-    Each turn of the loop moves towards the end. If the options of a node name a chord body or a chain that follows the
-    node, the loop goes on there. Otherwise it enters the node's own last part.
+    Each iteration of the loop moves towards the end. If the options of an expression name a chord body or a chain that
+    follows the expression, the loop goes on there. Otherwise it enters the expression's own last part.
 
     If the last task lies within groups, the outermost of them is the end, and `group_id` has its id. A group that a
     chord body or a chain follows is not the end, so `group_id` is then reset.
     """
     group_id = None
     for _ in range(_NESTING_MAX):
-        node = signature if isinstance(signature, (Leaf, Chain, Chord, Group)) else expression_of(signature)
-        options = node.options
+        expression = signature if isinstance(signature, (Leaf, Chain, Chord, Group)) else expression_of(signature)
+        options = expression.options
         if options.get("chord") or options.get("chain"):
             signature = options.get("chord") or options["chain"][0]
             group_id = None
-        elif isinstance(node, Leaf):
-            return _end_at(node, group_id)
+        elif isinstance(expression, Leaf):
+            return _end_at(expression, group_id)
         else:
-            parts = [part for part in parts_of(node) if not is_empty(part)]
+            parts = [part for part in parts_of(expression) if not is_empty(part)]
             if not parts:
                 break
             signature = parts[-1]
-            if not group_id and isinstance(node, Group):
+            if not group_id and isinstance(expression, Group):
                 group_id = options.get("task_id")
 
     raise DecodeError("the last step of the workflow cannot be found")
@@ -240,36 +240,36 @@ class _Walk:
     def follow(self, signatures: Sequence[Any], after: tuple[str, ...]) -> tuple[str, ...]:
         """Collect signatures that run in sequence, and return the ids of the last tasks."""
         for signature in signatures:
-            node = expression_of(signature)
+            expression = expression_of(signature)
             # The body of a chord carries the steps after it.
-            after = self.follow(list(reversed(node.options.get("chain") or ())), self._visit(node, after))
+            after = self.follow(list(reversed(expression.options.get("chain") or ())), self._visit(expression, after))
         return after
 
-    def _visit(self, node: Expression, after: tuple[str, ...]) -> tuple[str, ...]:
-        if isinstance(node, Leaf):
-            task_id = node.options.get("task_id")
+    def _visit(self, expression: Expression, after: tuple[str, ...]) -> tuple[str, ...]:
+        if isinstance(expression, Leaf):
+            task_id = expression.options.get("task_id")
             if not isinstance(task_id, str):
                 return after
 
-            self.steps.append(WorkflowStep(task_id, node.task, after))
-            if (caller := caller_of(node.options)) is not None:
+            self.steps.append(WorkflowStep(task_id, expression.task, after))
+            if (caller := caller_of(expression.options)) is not None:
                 self.callers.append(caller)
-            for link in node.links:
+            for link in expression.links:
                 self._visit(link, (task_id,))
 
             # The last step of a chain in a chord header carries the chord's body.
-            body = node.options.get("chord")
-            group_id = node.options.get("group_id")
+            body = expression.options.get("chord")
+            group_id = expression.options.get("group_id")
             if body is not None:
                 self.follow([body], (group_id, task_id) if isinstance(group_id, str) else (task_id,))
             return (task_id,)
 
-        if isinstance(node, Chain):
-            for step in node.steps:
+        if isinstance(expression, Chain):
+            for step in expression.steps:
                 after = self._visit(step, after)
             return after
 
-        if isinstance(node, Chord):
-            return self._visit(node.body, self._visit(node.header, after))
+        if isinstance(expression, Chord):
+            return self._visit(expression.body, self._visit(expression.header, after))
 
-        return tuple(last for member in node.members for last in self._visit(member, after)) or after
+        return tuple(last for member in expression.members for last in self._visit(member, after)) or after

@@ -324,8 +324,8 @@ class WorkflowIndex:
         if not keys:
             return MergeResult.DONE
 
-        owner = os.urandom(6)
-        if not self._kv.add_if_absent(_LOCK_KEY, owner, _LOCK_S):
+        lock_value = os.urandom(6)
+        if not self._kv.add_if_absent(_LOCK_KEY, lock_value, _LOCK_S):
             return MergeResult.LOCKED
 
         try:
@@ -336,7 +336,7 @@ class WorkflowIndex:
                         events.setdefault(_key(event.position.end_id or event.id), []).append(event)
             self._update(events, keys)
         finally:
-            self._kv.compare_and_set(_LOCK_KEY, owner, None, None)
+            self._kv.compare_and_set(_LOCK_KEY, lock_value, None, None)
 
         return MergeResult.MORE if len(keys) == _KEYS_PER_MERGE else MergeResult.DONE
 

@@ -83,22 +83,22 @@ class HistoryWriter:
 
     def add_activity(self, at: float, activity: Activity) -> None:
         """Count activity at POSIX time `at`, for the next `flush`."""
-        for step_s in ACTIVITY_KEPT_S:
-            interval = (step_s, int(at // step_s * step_s))
+        for interval_s in ACTIVITY_KEPT_S:
+            interval = (interval_s, int(at // interval_s * interval_s))
             self._activity.setdefault(interval, Activity()).add(activity)
             self._changed.add(interval)
 
     def flush(self) -> None:
         """Write what was added. After an error it can be called again, and stores nothing twice."""
-        for step_s, at in self._changed:
-            key = key_at(activity_term(step_s), at) + self._id
-            self._unwritten[key] = msgspec.msgpack.encode((at, self._activity[step_s, at]))
+        for interval_s, at in self._changed:
+            key = key_at(activity_term(interval_s), at) + self._id
+            self._unwritten[key] = msgspec.msgpack.encode((at, self._activity[interval_s, at]))
 
         # Each write replaces this writer's whole total for an interval. A total is therefore kept in memory until no
         # more runs are expected for its interval.
         oldest_at = max((at for _, at in self._changed), default=0) - _LATE_S
         self._activity = {
-            (step_s, at): each for (step_s, at), each in self._activity.items() if at + step_s > oldest_at
+            (interval_s, at): each for (interval_s, at), each in self._activity.items() if at + interval_s > oldest_at
         }
         self._changed.clear()
 
@@ -121,8 +121,8 @@ class HistoryWriter:
 
         try:
             expired: list[bytes] = []
-            for step_s, kept_s in ACTIVITY_KEPT_S.items():
-                term = activity_term(step_s)
+            for interval_s, kept_s in ACTIVITY_KEPT_S.items():
+                term = activity_term(interval_s)
                 expired += self._store.scan_sorted((term + b"\0", key_at(term, now - kept_s)), _TRIM_SEGMENTS)
             if expired:
                 self._store.write_sorted({}, expired)

@@ -1,11 +1,11 @@
-"""Construction of workflows. Every function returns a new node and leaves its arguments unchanged.
+"""Construction of workflows. Every function returns a new expression and leaves its arguments unchanged.
 
-A *node* is a task (`Leaf`), a chain, a group or a chord. A chord is a group, its *header*, followed by a *body* that
-receives the list of the group's results. The functions here follow three rules:
+A *expression* is a task (`Leaf`), a chain, a group or a chord. A chord is a group, its *header*, followed by a *body*
+that receives the list of the group's results. The functions here follow three rules:
 
 - A step after a group has to wait for all its members, so the two become a chord.
 - Within a chain, a group of one is usually replaced by its member. The next step then receives that member's result,
-  and not a list of one. The docstrings name the places where such a group is kept.
+  and not a list of one. The docstrings name the cases in which such a group is kept.
 - When a chain, group or chord is dissolved into another, its options pass on to its parts.
 """
 
@@ -37,10 +37,10 @@ _OF_THE_START = frozenset({"countdown", "eta"})
 
 
 def chain_of(expressions: Iterable[Expression]) -> Chain:
-    """Combine nodes into one chain.
+    """Combine expressions into one chain.
 
-    Nested chains are flattened, groups of one are replaced by their member, empty nodes are dropped, and a group with a
-    successor becomes a chord.
+    Nested chains are flattened, groups of one are replaced by their member, empty expressions are dropped, and a group
+    with a successor becomes a chord.
     """
     steps: list[Expression] = []
     may_have_groups = False
@@ -54,10 +54,10 @@ def chain_of(expressions: Iterable[Expression]) -> Chain:
 
 
 def new_chain(expressions: Sequence[Expression]) -> Chain:
-    """Build ``chain(*nodes)``.
+    """Build ``chain(*expressions)``.
 
-    If it starts with a group of several members, the second node becomes the body of that group's chord before anything
-    is simplified. So if the second node is a group of one, its result stays a list, as in Celery.
+    If it starts with a group of several members, the second expression becomes the body of that group's chord before
+    anything is simplified. So if the second expression is a group of one, its result stays a list, as in Celery.
     """
     if len(expressions) > 1 and not isinstance(expressions[0], Leaf):
         first = _as_group(expressions[0])
@@ -67,7 +67,7 @@ def new_chain(expressions: Sequence[Expression]) -> Chain:
 
 
 def _as_group(expression: Expression) -> Group | None:
-    """Return the node as a group if it is a non-empty group, or a chord without a body; otherwise None."""
+    """Return the expression as a group if it is a non-empty group, or a chord without a body; otherwise None."""
     if isinstance(expression, Chord) and is_empty(expression.body):
         expression = split_chord(expression)[0]
     return expression if isinstance(expression, Group) and not is_empty(expression) else None
@@ -95,7 +95,7 @@ def _followed(step: Expression, follower: Expression) -> Expression:
 
 
 def ends_in_group(expression: Expression) -> bool:
-    """Return whether the node ends in a group, so that a successor needs a chord to wait for all members."""
+    """Return whether the expression ends in a group, so that a successor needs a chord to wait for all members."""
     while not isinstance(expression, (Leaf, Group)):
         if isinstance(expression, Chord):
             expression = expression.header if is_empty(expression.body) else expression.body
@@ -108,9 +108,9 @@ def ends_in_group(expression: Expression) -> bool:
 
 
 def with_final_group_options(expression: Expression, options: Mapping[str, Any]) -> Expression:
-    """Return the node with these options on the first and the last member of the group that it ends in.
+    """Return the expression with these options on the first and the last member of the group that it ends in.
 
-    The node must be frozen, which means that it has its ids and that its groups are flattened.
+    The expression must be frozen, which means that it has its ids and that its groups are flattened.
     """
     if isinstance(expression, Chord):
         return replace(expression, body=with_final_group_options(expression.body, options))
@@ -140,7 +140,7 @@ def concatenate(left: Expression, right: Expression) -> Expression:
         if steps and isinstance(steps[-1], Leaf):  # fast path for building a long chain step by step
             return Chain((*steps, right))
 
-    # `strip_empty_group` returns the same object unless the node ends in an empty group.
+    # `strip_empty_group` returns the same object unless the expression ends in an empty group.
     before = strip_empty_group(left)
     after = strip_empty_group(right)
     left_had_empty_group = before is not left
@@ -182,7 +182,7 @@ def strip_empty_group(expression: Expression) -> Expression:
 
 
 def _as_steps(expression: Expression) -> tuple[Expression, ...]:
-    """Return the steps that the node contributes to a chain."""
+    """Return the steps that the expression contributes to a chain."""
     if isinstance(expression, Leaf):
         return (expression,)
 
@@ -211,7 +211,7 @@ def _as_steps(expression: Expression) -> tuple[Expression, ...]:
 
 
 def keeps_own_id(expression: Expression) -> bool:
-    """Return whether the last task or group of a node keeps its own id if the workflow around it is given one.
+    """Return whether the last task or group of an expression keeps its own id if the workflow around it is given one.
 
     In Celery it does, if it has an id. Without the compatibility package, the id of the workflow always replaces it.
     """
@@ -246,7 +246,7 @@ def split_chord(chord: Chord) -> tuple[Group, Expression]:
 
 
 def delay_of(expression: Expression) -> dict[str, Any]:
-    """Return the node's own options that delay its start."""
+    """Return the expression's own options that delay its start."""
     return {name: value for name, value in _only(expression.options, _OF_THE_START).items() if value is not None}
 
 
@@ -284,7 +284,7 @@ def flatten(members: Iterable[Expression], options: Mapping[str, Any]) -> Iterat
 
 
 def _as_members(expression: Expression) -> tuple[Expression, ...]:
-    """Return the members that the node contributes to a group."""
+    """Return the members that the expression contributes to a group."""
     if isinstance(expression, Chain):
         expression = chain_of((expression,))
         if len(expression.steps) <= 1:

@@ -5,10 +5,10 @@ A program may change a signature after it has put it into a workflow, and expect
     workflow = group(first, second)
     first.set(queue="fast")  # the workflow now sends `first` to that queue
 
-Nodes are immutable, so the workflow has its own copy of each task, which it may have changed too, for example by giving
-it an id. The change is therefore applied as a *three-way merge* (`_changed_task`): what differs between the signature's
-old and new form is repeated in the workflow's copy, and the rest of that copy stays. `celeriac.canvas.sources` notices
-the changes.
+Expressions are immutable, so the workflow has its own copy of each task, which it may have changed too, for example by
+giving it an id. The change is therefore applied as a *three-way merge* (`_changed_task`): what differs between the
+signature's old and new form is repeated in the workflow's copy, and the rest of that copy stays.
+`celeriac.canvas.sources` notices the changes.
 
 Building a workflow and *freezing* it, which assigns its ids, change its shape, but never the order of its tasks. So a
 task is found by its position in `tasks_of`.
@@ -63,7 +63,7 @@ def moved_positions(old: Expression, new: Expression) -> dict[int, int]:
 
 
 def with_options_on_tasks(expression: Expression) -> Expression:
-    """Return an equivalent node in which chains, groups and chords have passed their options on to their tasks."""
+    """Return an equivalent expression in which chains, groups and chords have passed their options to their tasks."""
     if isinstance(expression, Leaf) or is_empty(expression):
         return expression
     if isinstance(expression, Chain):
@@ -78,7 +78,7 @@ def with_options_on_tasks(expression: Expression) -> Expression:
 
 
 def has_workflow_options(expression: Expression) -> bool:
-    """Return whether the node is or contains a chain, group or chord with options."""
+    """Return whether the expression is or contains a chain, group or chord with options."""
     return not isinstance(expression, Leaf) and (
         bool(expression.options) or any(map(has_workflow_options, parts_of(expression)))
     )

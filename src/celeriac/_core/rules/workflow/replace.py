@@ -34,7 +34,7 @@ class ReplacedTask(Struct, frozen=True):
     errbacks: tuple[Expression, ...] = ()
     rest: FollowingSteps | None = None
     """The remaining chain steps in reverse order."""
-    place: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    position: Mapping[str, Any] = field(default_factory=dict[str, Any])
     """The task's group id, its index in the group, and the body of its chord."""
     stamps: Mapping[str, Any] = field(default_factory=dict[str, Any])
     reply_to: str = ""
@@ -50,10 +50,10 @@ def replacement(expression: Expression, standing: ReplacedTask, new_id: NewId) -
 def in_place_of(expression: Expression, standing: ReplacedTask, new_id: NewId) -> Expression:
     """Return `expression` frozen, with all that it inherits from a task except the later steps.
 
-    A node that ends in a group produces the list of the group's results.
+    An expression that ends in a group produces the list of the group's results.
 
     Raises:
-        ValueError: The node is an empty chain.
+        ValueError: The expression is an empty chain.
     """
     if ends_in_group(expression):
         expression = concatenate(expression, Leaf(ACCUMULATE_TASK, (), {"index": 0}, standing.collector_options))
@@ -63,13 +63,13 @@ def in_place_of(expression: Expression, standing: ReplacedTask, new_id: NewId) -
         expression = add_link(expression, callback)
     for errback in standing.errbacks:
         expression = add_error_link(expression, errback)
-    expression = with_tasks(expression, lambda leaf: _in_place(leaf, standing))
+    expression = with_tasks(expression, lambda leaf: _with_inherited(leaf, standing))
     frozen = freeze(expression, new_id, standing.task_id, standing.reply_to)
     # Also in place of an id of its own, or the task's result would never arrive.
-    return as_part(frozen, {**standing.place, "task_id": standing.task_id})
+    return as_part(frozen, {**standing.position, "task_id": standing.task_id})
 
 
-def _in_place(leaf: Leaf, standing: ReplacedTask) -> Leaf:
+def _with_inherited(leaf: Leaf, standing: ReplacedTask) -> Leaf:
     """Return a task of the replacement with the nesting depth and the inherited stamps. Its own stamps win."""
     own = leaf.options
     names = [name for name in standing.stamps if name not in (own.get("stamped_headers") or ())]

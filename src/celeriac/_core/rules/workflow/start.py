@@ -1,12 +1,12 @@
 """Starting a workflow: assign all ids, so that results are known in advance, and find the first calls to send.
 
-A workflow is a tree of *nodes*: tasks (`Leaf`), chains, groups and chords. `freeze` gives each task and group its id,
-after which the node is *frozen*. `starts` then yields the actions that start it. Only the first tasks are sent, and
-each of their messages carries the later steps.
+A workflow is a tree of *expressions*: tasks (`Leaf`), chains, groups and chords. `freeze` gives each task and group its
+id, after which the expression is *frozen*. `starts` then yields the actions that start it. Only the first tasks are
+sent, and each of their messages carries the later steps.
 
 The body of a chord starts when the chord store has counted all *parts* of its header. A member of the header that is
 one task is one part. For a chain the part is its last step, and for a nested chord its body. If a member ends in a
-group, each member of that group is counted. A *place* is a mapping of the options that put a task into a group or a
+group, each member of that group is counted. A *position* is a mapping of the options that put a task into a group or a
 chord: ``group_id``, ``group_index`` and ``chord``, which holds the body.
 """
 
@@ -81,7 +81,7 @@ StartAction = Union[SendCall, BeginChord]
 
 
 def freeze(expression: Expression, new_id: NewId, task_id: str | None = None, reply_to: str = "") -> Expression:
-    """Return the node with an id for every task and group, keeping existing ids.
+    """Return the expression with an id for every task and group, keeping existing ids.
 
     `task_id` goes to the last step of a chain, the body of a chord, or the group itself; but see `keeps_own_id`.
     Nested groups are flattened and group members are numbered.
@@ -129,39 +129,39 @@ def freeze(expression: Expression, new_id: NewId, task_id: str | None = None, re
 def freeze_members(members: Iterable[Expression], new_id: NewId, reply_to: str) -> Iterator[Expression]:
     """Give the flattened members of a group their ids and positions, one at a time."""
     for index, member in enumerate(members):
-        yield _placed(freeze(member, new_id, None, reply_to), {"group_index": index})
+        yield _positioned(freeze(member, new_id, None, reply_to), {"group_index": index})
 
 
 def _without_id(options: Mapping[str, Any]) -> Mapping[str, Any]:
     return {name: value for name, value in options.items() if name != "task_id"} if "task_id" in options else options
 
 
-def _placed(member: Expression, place: Mapping[str, Any]) -> Expression:
-    """Return a group member with the options in `place` set on its last step or chord body.
+def _positioned(member: Expression, position: Mapping[str, Any]) -> Expression:
+    """Return a group member with the options in `position` set on its last step or chord body.
 
     A trailing group is left unchanged, because its members have their own positions.
     """
     if isinstance(member, Leaf):
-        return replace(member, options={**member.options, **place})
+        return replace(member, options={**member.options, **position})
     if isinstance(member, Chain) and member.steps:
-        return replace(member, steps=(*member.steps[:-1], _placed(member.steps[-1], place)))
+        return replace(member, steps=(*member.steps[:-1], _positioned(member.steps[-1], position)))
     if isinstance(member, Chord):
-        return replace(member, body=_placed(member.body, place))
+        return replace(member, body=_positioned(member.body, position))
     return member
 
 
-def as_part(member: Expression, place: Mapping[str, Any]) -> Expression:
-    """Return a header member with the options in `place` set on each of its parts.
+def as_part(member: Expression, position: Mapping[str, Any]) -> Expression:
+    """Return a header member with the options in `position` set on each of its parts.
 
-    Unlike `_placed`, it also sets them on the members of a trailing group, because each of those is counted.
+    Unlike `_positioned`, it also sets them on the members of a trailing group, because each of those is counted.
     """
     if isinstance(member, Leaf):
-        return replace(member, options={**member.options, **place})
+        return replace(member, options={**member.options, **position})
     if isinstance(member, Group):
-        return replace(member, members=tuple(as_part(inner, place) for inner in member.members))
+        return replace(member, members=tuple(as_part(inner, position) for inner in member.members))
     if isinstance(member, Chord):
-        return replace(member, body=as_part(member.body, place))
-    return replace(member, steps=(*member.steps[:-1], as_part(member.steps[-1], place)))
+        return replace(member, body=as_part(member.body, position))
+    return replace(member, steps=(*member.steps[:-1], as_part(member.steps[-1], position)))
 
 
 def part_ids(expression: Expression) -> Iterator[str]:
@@ -181,7 +181,10 @@ def counted_tasks(expression: Expression) -> Iterator[Leaf]:
 
 
 def _is_part(expression: Expression) -> bool:
-    """Return whether the node belongs to a chord header. It then keeps that group id however deeply it is nested."""
+    """Return whether the expression belongs to a chord header.
+
+    It then keeps that group id however deeply it is nested.
+    """
     if isinstance(expression, Chain):
         return bool(expression.steps) and _is_part(expression.steps[-1])
     if isinstance(expression, Chord):
@@ -190,14 +193,14 @@ def _is_part(expression: Expression) -> bool:
 
 
 def result_id(expression: Expression) -> str:
-    """Return the id of the result of a frozen node that is not empty: that of its last task or group."""
+    """Return the id of the result of a frozen expression that is not empty: that of its last task or group."""
     while isinstance(expression, (Chain, Chord)):
         expression = expression.body if isinstance(expression, Chord) else expression.steps[-1]
     return str(expression.options["task_id"])
 
 
 def handle_of(expression: Expression, parent: Handle | None = None) -> Handle | None:
-    """Return the result handle of a frozen node, or None for an empty chain.
+    """Return the result handle of a frozen expression, or None for an empty chain.
 
     A chord's handle is that of its body, with the header as its parent.
     """
@@ -223,14 +226,14 @@ def starts(
     options: Mapping[str, Any] | None = None,
     rest: FollowingSteps | None = None,
 ) -> Iterator[StartAction]:
-    """Yield the actions that start a frozen node.
+    """Yield the actions that start a frozen expression.
 
     Args:
-        expression: The frozen node.
+        expression: The frozen expression.
         args: Arguments to prepend.
-        kwargs: Keyword arguments that override the node's own.
+        kwargs: Keyword arguments that override the expression's own.
         options: Options for the first step of a chain, every member of a group, or the whole of a chord.
-        rest: The steps after the node, in reverse order. Must be empty if the node ends in a group.
+        rest: The steps after the expression, in reverse order. Must be empty if the expression ends in a group.
     """
     if args or kwargs or options:
         expression = apply_partial(expression, args, kwargs, options)
@@ -260,7 +263,7 @@ def _begin_chain(chain: Chain, rest: FollowingSteps | None) -> Iterator[StartAct
 def _begin_group(group: Group) -> Iterator[StartAction]:
     group_id = group.options["task_id"]
     for member in flat_members(group):
-        part = member if _is_part(member) else _placed(member, {"group_id": group_id})
+        part = member if _is_part(member) else _positioned(member, {"group_id": group_id})
         yield from starts(part)
 
 
@@ -272,10 +275,10 @@ def _begin_chord(chord: Chord, rest: FollowingSteps | None) -> Iterator[StartAct
         yield from _begin_body(header, body, rest)
         return
     group_id = header.options["task_id"]
-    place = _header_place(group_id, body, rest)
-    yield _registration_of(group_id, members, place["chord"])
+    position = _header_position(group_id, body, rest)
+    yield _registration_of(group_id, members, position["chord"])
     for member in members:
-        yield from starts(as_part(member, place))
+        yield from starts(as_part(member, position))
 
 
 def _begin_body(header: Group, body: Expression, rest: FollowingSteps | None) -> Iterator[StartAction]:
@@ -303,13 +306,13 @@ def streamed_starts(chord: Chord, members: Iterable[Expression]) -> Iterator[Seq
         yield tuple(_begin_body(header, body, rest=None))
         return
 
-    place = _header_place(group_id, body, rest=None)
-    yield (BeginChord(group_id, SIZE_UNKNOWN, (), place["chord"]),)
+    position = _header_position(group_id, body, rest=None)
+    yield (BeginChord(group_id, SIZE_UNKNOWN, (), position["chord"]),)
     for member in flat:
-        yield tuple(starts(as_part(seen[-1], place)))
+        yield tuple(starts(as_part(seen[-1], position)))
         seen.append(member)
 
-    yield (_registration_of(group_id, seen, place["chord"]), *starts(as_part(seen[-1], place)))
+    yield (_registration_of(group_id, seen, position["chord"]), *starts(as_part(seen[-1], position)))
 
 
 def _registration_of(group_id: str, members: Sequence[Expression], body: Expression) -> BeginChord:
@@ -327,10 +330,10 @@ def header_handle(group_id: str, members: Sequence[Expression]) -> Handle:
     return Handle(group_id, members=tuple(handle for handle in map(handle_of, members) if handle is not None))
 
 
-def _header_place(group_id: str, body: Expression, rest: FollowingSteps | None) -> dict[str, Any]:
-    """Return the place of the parts of this chord: the id of its header, and its body with all later steps."""
+def _header_position(group_id: str, body: Expression, rest: FollowingSteps | None) -> dict[str, Any]:
+    """Return the position of the parts of this chord: the id of its header, and its body with all later steps."""
     if not _is_part(body):
-        body = _placed(body, {"group_id": group_id})
+        body = _positioned(body, {"group_id": group_id})
     return {"group_id": group_id, "chord": _body_with_successors(body, rest)}
 
 

@@ -86,21 +86,21 @@ def lock_range(fd: int, path: str, units: range, unit_bytes: int) -> list[int] |
     Returns:
         Further descriptors to close together with `fd`, or None if a part of the range is already locked.
     """
-    held: list[int] = []
+    locked: list[int] = []
     try:
         if IS_LINUX:
             fcntl.fcntl(fd, _F_OFD_SETLK, _range_lock(units, unit_bytes))
         else:
             for unit in units:
-                held.append(os.open(f"{path}.{unit}", os.O_RDWR | os.O_CREAT, 0o666))
-                fcntl.flock(held[-1], fcntl.LOCK_EX | fcntl.LOCK_NB)
+                locked.append(os.open(f"{path}.{unit}", os.O_RDWR | os.O_CREAT, 0o666))
+                fcntl.flock(locked[-1], fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as exc:
-        for descriptor in held:
+        for descriptor in locked:
             os.close(descriptor)
         if isinstance(exc, BlockingIOError) or (IS_LINUX and isinstance(exc, PermissionError)):
             return None
         raise
-    return held
+    return locked
 
 
 def is_range_locked(fd: int, path: str, units: range, unit_bytes: int) -> bool:

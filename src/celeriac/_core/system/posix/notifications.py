@@ -77,7 +77,7 @@ class Notifier:
 
     def __init__(self, folder: str | None) -> None:
         self.folder = folder
-        # Guards the descriptors, so that no thread writes to one that another thread has just closed.
+        # Protects the descriptors, so that no thread writes to one that another thread has just closed.
         self._lock = threading.Lock()
         self._open: dict[str, _CachedFifo] = {}
 

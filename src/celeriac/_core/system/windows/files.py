@@ -114,7 +114,7 @@ def open_or_create(path: str | os.PathLike[str], mode: int = 0o666, *, follow_sy
 def open_for_appending(path: str) -> int:
     """Open or create a file that several processes append to and that may be renamed, and return its descriptor."""
     # With O_APPEND, Windows seeks and then writes, so two processes would overwrite each other's lines. A handle that
-    # has only the right to append does both in one step.
+    # has only the right to append does both in one operation.
     handle = _kernel32.CreateFileW(path, _APPEND_ONLY, _SHARE_ALL, None, _OPEN_ALWAYS, 0, None)
     if handle == wintypes.HANDLE(-1).value:
         raise ctypes.WinError(ctypes.get_last_error())

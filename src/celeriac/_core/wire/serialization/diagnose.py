@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-_STEPS_MAX = 10_000
+_ELEMENTS_MAX = 10_000
 """Maximum number of elements examined. After that, the error is reported without an exact location."""
 _DEPTH_MAX = 50
 _NESTED_SHOWN = 3
@@ -62,17 +62,17 @@ def _find(value: Any, try_encode: Callable[[Any], object], root: str, depth_max:
     """Descend into the first rejected element until one has no rejected children. Return its path and value.
 
     If that element is a dict with a rejected key, the value is that key. It is None if the search has given up after
-    `_STEPS_MAX` elements.
+    `_ELEMENTS_MAX` elements.
     """
     path = root
-    steps = 0
+    visited = 0
     for _ in range(depth_max):
-        for step, child in _children(value):
-            steps += 1
-            if steps > _STEPS_MAX:
+        for subpath, child in _children(value):
+            visited += 1
+            if visited > _ELEMENTS_MAX:
                 return path, None
             if not _accepts(try_encode, child):
-                path = path + step
+                path = path + subpath
                 value = child
                 break
         else:

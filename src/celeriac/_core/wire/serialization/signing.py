@@ -1,7 +1,7 @@
 """Message signing in the format of Celery's ``auth`` serializer.
 
-Only the body is signed. `celeriac._core.wire.serialization.signed_headers` copies the headers into it. The same key signs the values
-that are stored now and sent later (`celeriac._core.wire.sealing`).
+Only the body is signed. `celeriac._core.wire.serialization.signed_headers` copies the headers into it. The same key
+signs the values that are stored now and sent later (`celeriac._core.wire.sealing`).
 
 A signed body is the base64 of five parts, with the bytes 0 and 1 between them (shown here as ``|``)::
 
@@ -64,15 +64,15 @@ class Certificate(Struct, frozen=True):
         return datetime.now(timezone.utc) >= self.ends_at
 
 
-def read_certificate(data: bytes, place: str) -> Certificate:
-    """Parse a PEM certificate. Raise `SecurityError`, naming the source `place`, if it is invalid."""
+def read_certificate(data: bytes, source: str) -> Certificate:
+    """Parse a PEM certificate. Raise `SecurityError`, naming the source `source`, if it is invalid."""
     try:
         read = _library("x509").load_pem_x509_certificate(data)
         key = read.public_key()
     except ValueError as exc:
-        raise SecurityError(f"{place} is not an X.509 certificate in PEM format: {exc}") from exc
+        raise SecurityError(f"{source} is not an X.509 certificate in PEM format: {exc}") from exc
     if not isinstance(key, _library("hazmat.primitives.asymmetric.rsa").RSAPublicKey):
-        raise SecurityError(f"{place}: the key of the certificate is not RSA, which Celery's format requires")
+        raise SecurityError(f"{source}: the key of the certificate is not RSA, which Celery's format requires")
     issuer = " ".join(str(each.value) for each in read.issuer)
     return Certificate(f"{issuer} {read.serial_number}", key, read.not_valid_after_utc)
 
@@ -111,14 +111,14 @@ def read_store(pattern: str) -> dict[str, Certificate]:
     return found
 
 
-def read_key(data: bytes, place: str, password: bytes | None = None) -> Any:
-    """Parse a PEM private key. Raise `SecurityError`, naming the source `place`, if it is invalid."""
+def read_key(data: bytes, source: str, password: bytes | None = None) -> Any:
+    """Parse a PEM private key. Raise `SecurityError`, naming the source `source`, if it is invalid."""
     try:
         key = _library("hazmat.primitives.serialization").load_pem_private_key(data, password)
     except (ValueError, TypeError) as exc:  # TypeError: the password is missing or unexpected
-        raise SecurityError(f"{place} cannot be read as a private key: {exc}") from exc
+        raise SecurityError(f"{source} cannot be read as a private key: {exc}") from exc
     if not isinstance(key, _library("hazmat.primitives.asymmetric.rsa").RSAPrivateKey):
-        raise SecurityError(f"{place} is not an RSA key, which Celery's format requires")
+        raise SecurityError(f"{source} is not an RSA key, which Celery's format requires")
     return key
 
 

@@ -371,7 +371,7 @@ def _parts(headers: bytes, body: bytes, content_type: str, content_encoding: str
         content_type=content_type,
         content_encoding=content_encoding,
         headers=headers,
-        mark=None,
+        marker=None,
         correlation_id="",
         reply_to="",
         priority=0,
