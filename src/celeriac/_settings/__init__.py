@@ -7,6 +7,8 @@ does that.
 Read `defaults.py` first, which is the table of all settings. `sources.py` reads a configuration source, `validate.py`
 checks names and values, and `adapters.py` builds the broker and the result store from the settings.
 
+An *old name* is the uppercase name that a setting had in early Celery versions, such as ``CELERYD_CONCURRENCY``.
+
 Changes of Django's settings
 ----------------------------
 

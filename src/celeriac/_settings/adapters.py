@@ -3,9 +3,9 @@
 An adapter is created from a URL and one dict of options. The ``make_`` functions find both in the settings, and return
 an adapter that has not connected yet. They also make the state store, and the stores that other settings name by a URL.
 
-A *row* is the entry of a built-in adapter in the table of `celeriac.adapters.table`, which `broker_row` and
-`backend_row` look up by a URL without importing the adapter. Its `name` is the technology, such as ``redis``, and is
-the same for a broker and a result backend. The name is empty if the adapter is not built in.
+Each built-in adapter has a row in the table of `celeriac.adapters.table`, which `broker_row` and `backend_row` look up
+by a URL without importing the adapter. Its `name` is the technology, such as ``redis``, and is the same for a broker
+and a result backend. The name is empty if the adapter is not built in.
 
 ``conf.derived(function)`` returns ``function(conf)``, and caches that until a setting changes.
 """

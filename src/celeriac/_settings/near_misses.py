@@ -4,9 +4,8 @@ They cause only a warning, because an application may keep settings of its own i
 the setting that it resembles is set too, since it is then most likely a variable that supplies the value.
 
 In this module, `given` has the settings that the app has set explicitly, and `meant` the settings that a name probably
-stands for. A *group* is the beginning of a setting's name, such as ``task_``. An *old name* is an uppercase name of
-early Celery versions, such as ``CELERYD_CONCURRENCY``. A setting is *used* if it takes effect in Celeriac, and only
-such settings are suggested.
+stands for. A *setting group* is the beginning of a setting's name, such as ``task_``. A setting is *used* if it takes
+effect in Celeriac, and only such settings are suggested.
 """
 
 from __future__ import annotations

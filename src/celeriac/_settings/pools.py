@@ -1,8 +1,7 @@
 """Parsing of ``-P`` and `worker_pool`, including Celery's aliases, into the pools of a worker.
 
 A worker may have several pools, as with ``-P prefork,asyncio``. The first is the *default pool*, which runs the tasks
-that ask for no other. A *green* pool is gevent or eventlet, which run tasks in greenlets. `PoolSelection` gives each
-pool its size, and describes it in a `PoolPolicy`.
+that ask for no other. `PoolSelection` gives each pool its size, and describes it in a `PoolPolicy`.
 """
 
 from __future__ import annotations

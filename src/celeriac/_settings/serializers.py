@@ -1,15 +1,13 @@
 """An app's serializers and accept list, with the keys of `encryption_keys` bound to them.
 
-An *accept list* is the set of serializer names and content types that may be decoded.
-
 Serializers are registered for the whole process, but encryption keys belong to one app. The serializer that is
 registered as ``encrypted`` is therefore only a placeholder, `WITHOUT_KEYS`, and `WITHOUT_KEYS.name` is simply the text
-``"encrypted"``. `app_serializer` replaces the placeholder with the app's *key ring*: an `EncryptedSerializer` that has
-the app's keys. The attribute `ring` of a key ring is its own name, such as ``encrypted:3f9a0c1d5b7e2468``. Code that
-decodes finds the keys by looking up the names of its accept list in `KEY_RINGS`.
+``"encrypted"``. `app_serializer` replaces the placeholder with an `EncryptedSerializer` that has the app's key ring.
+Its attribute `ring` is the name of that key ring, such as ``encrypted:3f9a0c1d5b7e2468``. Code that decodes finds the
+keys by looking up the names of its accept list in `KEY_RINGS`.
 
-To *seal* a stored value, such as the journal of a durable task, is to sign or encrypt it so that nobody without a key
-can change it or move it elsewhere in the store (`celeriac._core.wire.sealing`).
+An app that signs or encrypts also seals stored values, such as the journal of a durable task
+(`celeriac._core.wire.sealing`).
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Reading settings from a configuration source: a module, class, object, mapping or dotted name.
 
-A setting has a *canonical* name in lowercase, such as ``task_always_eager``. Many also have an *old* uppercase name
-from early Celery versions, such as ``CELERY_ALWAYS_EAGER``. A *namespace* is a prefix that the settings have in a
-source that they share with other software. With the namespace ``CELERY``, as is usual in Django's settings, that
-setting is written ``CELERY_TASK_ALWAYS_EAGER``.
+A setting has a *canonical* name in lowercase, such as ``task_always_eager``. Many also have an old name, such as
+``CELERY_ALWAYS_EAGER``. A *namespace* is a prefix that the settings have in a source that they share with other
+software. With the namespace ``CELERY``, as is usual in Django's settings, that setting is written
+``CELERY_TASK_ALWAYS_EAGER``.
 """
 
 from __future__ import annotations

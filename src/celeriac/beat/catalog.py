@@ -1,11 +1,9 @@
 """`app.schedules`, which lists and changes periodic tasks while schedulers are running.
 
-An *entry* is one periodic task with its schedule. It is *declared* in the app's code, or it was added to the state
-store. The store has at most one *row* (`StoredEntry`) for each name. A row holds either a whole entry or an *override*,
-which changes some fields of the declared entry with that name. A separate *record* (`RunRecord`) has the entry's last
-run and its *cursor*, the time up to which all runs were sent or left out.
+An entry is declared, or it was added to the state store. The store has at most one row (`StoredEntry`) for each name. A
+separate run record (`RunRecord`) has the entry's last run and its cursor.
 
-An app that signs or encrypts its messages also protects the rows. A row is *refused* if it cannot be verified or
+An app that signs or encrypts its messages also protects the rows. A *refused row* is one that cannot be verified or
 decrypted, and a ``refusal`` is the text that says why. `ScheduleStore.verify` puts a substitute in the place of a
 refused row: None if its signature is missing, untrusted or wrong, and the override `PAUSED` if it may be genuine.
 """

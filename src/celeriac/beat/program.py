@@ -124,8 +124,8 @@ class Beat:
 def stop_on_signals(service: Service, *signums: int) -> list[int]:
     """Install handlers that stop the service when one of these signals arrives.
 
-    The first signal lets the service finish its current *tick*, which is one round of sending due tasks. A second
-    signal raises SystemExit in the main thread, and so does an alarm `_INTERRUPT_AFTER_S` after the first.
+    The first signal lets the service finish its current scheduler tick. A second signal raises SystemExit in the main
+    thread, and so does an alarm `_INTERRUPT_AFTER_S` after the first.
 
     Returns:
         A list to which the signals are added as they arrive.

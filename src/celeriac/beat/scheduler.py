@@ -1,8 +1,7 @@
 """The base classes of schedulers, with the attributes and methods that schedulers written for Celery rely on.
 
-An *entry* is one periodic task with its schedule. `celeriac.beat.service` calls `Scheduler.tick` in a loop, and each
-such call is a *tick*. The scheduler keeps its entries in a heap, ordered by the time at which each has to be asked next
-whether it is due. A tick asks only the first entry of the heap.
+`celeriac.beat.service` calls `Scheduler.tick` in a loop. The scheduler keeps its entries in a heap, ordered by the time
+at which each has to be asked next whether it is due. Each call asks only the first entry of the heap.
 """
 
 from __future__ import annotations

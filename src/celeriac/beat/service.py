@@ -1,7 +1,4 @@
-"""The loop that runs a scheduler.
-
-A *tick* is one call of the scheduler's method `tick`, which sends due tasks and returns the seconds until the next.
-"""
+"""The loop that runs a scheduler. Each scheduler tick returns the seconds until the next."""
 
 from __future__ import annotations
 

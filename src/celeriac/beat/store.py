@@ -1,15 +1,14 @@
 """The entries and the records of runs in the state store.
 
-An *entry* is one periodic task with its schedule. The table of entries has those that were added while the app was
-running, and the changes to those that are declared in its code. The table of runs records how far each entry has got.
-A third table, of `EntryOrigin`, lets `celeriac.beat.renames` recognize a changed entry that has got a new name.
+The table of entries has those that were added while the app was running, and the changes to those that are declared in
+its code. The table of runs records how far each entry has got. A third table, of `EntryOrigin`, lets
+`celeriac.beat.renames` recognize a changed entry that has got a new name.
 
-Each table maps names to *rows*, and is spread over a fixed number of keys, the *buckets*. Reading a table therefore
-needs no scan, and recording the runs of thousands of entries takes few writes.
+Each table is spread over a fixed number of buckets. Reading a table therefore needs no scan, and recording the runs of
+thousands of entries takes few writes.
 
-An app that signs or encrypts its messages *seals* the fields of a stored entry: it signs or encrypts them together with
-their *purpose*, a tuple that says which row they belong to. Without a key, nobody can change them or move them to
-another row.
+An app that signs or encrypts its messages seals the fields of a stored entry, with a purpose that says which row they
+belong to.
 """
 
 from __future__ import annotations

@@ -4,16 +4,9 @@ Each scheduler computes the due times of all entries. When one is due, it takes 
 entry has got, sends what is left, records that and releases the lock. A scheduler that dies between sending and
 recording leaves runs that the next one sends again, with the same ids; workers drop those copies.
 
-The terms of this module:
-
-- An *entry* is one periodic task with its schedule. It is *declared* in the app's code, or is a *row* in the state
-  store. A row can also change some fields of a declared entry. The store keeps its rows in groups, the *buckets*.
-- A *run* is the call that is sent for one due time of an entry. A *tick* is one call of `StoreScheduler.tick`.
-- The *cursor* of an entry is the time up to which all its runs were sent or left out. The schedulers share it through
-  the entry's *record* in the table of runs. The record has a *fingerprint*, a hash of the schedule that the cursor
-  belongs to.
-- A run is *missed* if it became due while no scheduler was able to send. The entry's field ``missed`` decides whether
-  such runs are still sent.
+The schedulers share the cursor of each entry through its run record. That record has a *fingerprint*, a hash of the
+schedule that the cursor belongs to. A run is *missed* if it became due while no scheduler was able to send. The entry's
+field ``missed`` decides whether such runs are still sent.
 """
 
 from __future__ import annotations
@@ -542,10 +535,10 @@ class StoreScheduler(Scheduler):
         try:
             while self._checks and self._checks[0].at <= now and len(taken) < _BATCH_MAX:
                 taken.append(heapq.heappop(self._checks))
-            entry_plans = self._plan([check.active for check in taken if self._is_current(check.active)], now)
+            plans = self._plan([check.active for check in taken if self._is_current(check.active)], now)
             # Sending comes first: a crash before the record repeats runs with the same ids, and loses none.
-            self._send(entry_plans)
-            self._record(entry_plans, now)
+            self._send(plans)
+            self._record(plans, now)
         except BaseException:
             for check in taken:
                 heapq.heappush(self._checks, check)
@@ -555,16 +548,16 @@ class StoreScheduler(Scheduler):
                 kv.compare_and_set(lock, self._token, None, None)
 
         # Only now do the entries move on. After an error, the same runs are planned again.
-        for entry_plan in entry_plans:
-            entry_plan.active.cursor = entry_plan.cursor
-            self._check_at(entry_plan.active, entry_plan.check_at)
+        for plan in plans:
+            plan.active.cursor = plan.cursor
+            self._check_at(plan.active, plan.check_at)
         return True
 
     def _plan(self, due: Sequence[_Active], now: float) -> list[_EntryPlan]:
         records = self.store.runs.read(active.key for active in due)
         seed = self.store.id_seed()  # not cached, so that schedulers agree again after the store was emptied
 
-        entry_plans = []
+        plans = []
         for active in due:
             if is_foreign(records.get(active.key), active.app_name):
                 # The store was emptied, and another app has taken the key since. Loading the entry again gives it a key
@@ -575,44 +568,40 @@ class StoreScheduler(Scheduler):
             recorded = max(active.cursor, records[active.key].cursor) if active.key in records else active.cursor
             active.cursor = recorded if recorded <= now + CLOCK_SKEW_MAX_S else self._rewind(active, recorded, now)
 
-            plan = self._plan_times if active.entry.is_predictable else self._ask
+            make_plan = self._plan_times if active.entry.is_predictable else self._ask
             try:
-                entry_plans.append(plan(active, now, seed))
+                plans.append(make_plan(active, now, seed))
             except Exception:  # noqa: BLE001 - a schedule may be user code
                 text = "Periodic task %r: its schedule raised an error"
                 logger.exception(text, active.entry.name, extra={"action": "beat.entry_failed"})
-                entry_plans.append(
-                    _EntryPlan(active, active.cursor, runs=[], keep_s=0.0, check_at=now + _BROKEN_RETRY_S)
-                )
+                plans.append(_EntryPlan(active, active.cursor, runs=[], keep_s=0.0, check_at=now + _BROKEN_RETRY_S))
 
-        self._skip_overlapping(
-            [entry_plan for entry_plan in entry_plans if entry_plan.runs and entry_plan.active.entry.overlap == "skip"]
-        )
-        return entry_plans
+        self._skip_overlapping([plan for plan in plans if plan.runs and plan.active.entry.overlap == "skip"])
+        return plans
 
-    def _skip_overlapping(self, entry_plans: Sequence[_EntryPlan]) -> None:
+    def _skip_overlapping(self, plans: Sequence[_EntryPlan]) -> None:
         """Leave out the runs of the entries whose previous run is running, or is waiting to go on."""
-        if not entry_plans:
+        if not plans:
             return
-        keys = [overlap_key(self.store, entry_plan.active.entry, entry_plan.active.key) for entry_plan in entry_plans]
+        keys = [overlap_key(self.store, plan.active.entry, plan.active.key) for plan in plans]
         all_keys = [*keys, *map(waiting_key, keys), *map(continued_key, keys)]
         values = dict(zip(all_keys, self.store.kv().get_many(all_keys), strict=True))
 
-        for entry_plan, key in zip(entry_plans, keys, strict=True):
+        for plan, key in zip(plans, keys, strict=True):
             run_id = self._unfinished_run(key, values)
             if run_id is None:
                 continue
 
             # With missed="all", the missed runs may be sent in several batches. The unfinished run may be from an
             # earlier batch, and must not cause the other missed runs to be left out.
-            sends_missed = entry_plan.active.entry.missed == "all"
-            kept = [run for run in entry_plan.runs if sends_missed and run.due_at.timestamp() <= self._running_since]
-            if kept != entry_plan.runs:
-                level = logging.INFO if run_id == entry_plan.active.blocked_by else logging.WARNING
+            sends_missed = plan.active.entry.missed == "all"
+            kept = [run for run in plan.runs if sends_missed and run.due_at.timestamp() <= self._running_since]
+            if kept != plan.runs:
+                level = logging.INFO if run_id == plan.active.blocked_by else logging.WARNING
                 text = "Periodic task %r is skipped: its run %s has not finished"
-                logger.log(level, text, entry_plan.active.entry.name, run_id.decode(), extra={"action": "beat.overlap"})
-                entry_plan.runs = kept
-                entry_plan.active.blocked_by = run_id
+                logger.log(level, text, plan.active.entry.name, run_id.decode(), extra={"action": "beat.overlap"})
+                plan.runs = kept
+                plan.active.blocked_by = run_id
 
     def _unfinished_run(self, key: str, values: dict[str, bytes | None]) -> bytes | None:
         """Return the id of the run that holds an overlap key, given the stored values of that key and its two others.
@@ -704,57 +693,53 @@ class StoreScheduler(Scheduler):
         run = DueRun(tick_id(seed, active.key, active.cursor), moment_at(ran_at, active.zone))
         return _EntryPlan(active, ran_at, runs=[run], keep_s=_DAY_S, check_at=check_at)
 
-    def _record(self, entry_plans: Iterable[_EntryPlan], now: float) -> None:
-        moved = {
-            entry_plan.active.key: entry_plan
-            for entry_plan in entry_plans
-            if entry_plan.cursor != entry_plan.active.cursor
-        }
+    def _record(self, plans: Iterable[_EntryPlan], now: float) -> None:
+        moved = {plan.active.key: plan for plan in plans if plan.cursor != plan.active.cursor}
 
         def advance(key: str, record: RunRecord | None) -> RunRecord:
-            entry_plan = moved[key]
-            record = record or RunRecord(0.0, entry_plan.active.fingerprint, entry_plan.active.declared_by)
+            plan = moved[key]
+            record = record or RunRecord(0.0, plan.active.fingerprint, plan.active.declared_by)
 
-            if record.cursor >= entry_plan.cursor:  # this scheduler has lost its lease, and another one was faster
+            if record.cursor >= plan.cursor:  # this scheduler has lost its lease, and another one was faster
                 return record
-            if not entry_plan.runs:
-                return replace(record, cursor=entry_plan.cursor)
+            if not plan.runs:
+                return replace(record, cursor=plan.cursor)
 
-            count = record.count + len(entry_plan.runs)
-            task_id = entry_plan.active.entry.task_id or entry_plan.runs[-1].id
-            return replace(record, cursor=entry_plan.cursor, count=count, last_run_at=now, last_task_id=task_id)
+            count = record.count + len(plan.runs)
+            task_id = plan.active.entry.task_id or plan.runs[-1].id
+            return replace(record, cursor=plan.cursor, count=count, last_run_at=now, last_task_id=task_id)
 
         if moved:
             self.store.runs.update(moved, advance)
 
     # Sending
 
-    def _send(self, entry_plans: Sequence[_EntryPlan]) -> None:
+    def _send(self, plans: Sequence[_EntryPlan]) -> None:
         """Publish the runs together. Raises if the broker is unavailable; a run that it rejects is logged."""
         try:
             with self.app._celeriac.batch():
-                for entry_plan in entry_plans:
-                    self._apply(entry_plan)
+                for plan in plans:
+                    self._apply(plan)
         except BrokerRejected:
             # One rejected run fails the whole batch, so each entry is sent again in a batch of its own.
-            for entry_plan in entry_plans:
+            for plan in plans:
                 try:
                     with self.app._celeriac.batch():
-                        self._apply(entry_plan)
+                        self._apply(plan)
                 except BrokerRejected as exc:
                     text = "Periodic task %r was rejected by the broker: %s"
-                    logger.error(text, entry_plan.active.entry.name, exc, extra={"action": "beat.not_sent"})
+                    logger.error(text, plan.active.entry.name, exc, extra={"action": "beat.not_sent"})
 
-        if any(entry_plan.runs for entry_plan in entry_plans):
+        if any(plan.runs for plan in plans):
             self._report.clear("beat.unavailable")
 
-    def _apply(self, entry_plan: _EntryPlan) -> None:
-        entry = entry_plan.active.entry
-        for run in entry_plan.runs:
-            options = tick_options(self.store, entry, entry_plan.active.key, run, entry_plan.keep_s, entry.jitter_s)
+    def _apply(self, plan: _EntryPlan) -> None:
+        entry = plan.active.entry
+        for run in plan.runs:
+            options = tick_options(self.store, entry, plan.active.key, run, plan.keep_s, entry.jitter_s)
             self._send_error = None
             # Through `apply_entry`, which subclasses and monitoring libraries wrap.
-            self.apply_entry(self._as_schedule_entry(entry_plan.active, options))
+            self.apply_entry(self._as_schedule_entry(plan.active, options))
             if self._send_error is not None:
                 raise self._send_error
 

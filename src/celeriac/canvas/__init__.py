@@ -7,6 +7,13 @@ task. `Signature.link` and `Signature.link_error` add callbacks for success and 
 Read `signature.py` first. `sending.py` sends a workflow, and `eager.py` runs tasks in the caller's process instead. The
 rules of workflows are in `_core/rules/workflow/`.
 
+Terms
+-----
+
+- The *sources* of a signature are the signatures that it was built from, or was given as callbacks, and whose later
+  changes still apply to it.
+- A *linked part* is a signature that was obtained from a workflow, as in ``workflow.tasks[0]``.
+
 Late changes of a signature
 ---------------------------
 

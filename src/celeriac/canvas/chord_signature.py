@@ -1,8 +1,5 @@
 """The `chord` primitive: parallel tasks followed by one task that receives all their results.
 
-A signature keeps its contents in `stored_expression`, an immutable tree of *expressions* (unrelated to the expression
-of a worker). Its `linked_sources` are the signatures that it was built from, whose later changes still apply to it.
-
 A chord is *lazy* if its header was given as an iterator. It then has no `stored_expression` at first, so that
 `apply_async` can send the members while they are generated. Any other use of the expression goes through
 `chord.__getattr__`, which reads the whole iterator and makes the chord an ordinary one.

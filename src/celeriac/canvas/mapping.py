@@ -2,7 +2,7 @@
 
 In Celery a signature is a plain dictionary with the keys ``task``, ``args``, ``kwargs``, ``options``, ``subtask_type``
 and ``immutable``, and programs change it in place, as in ``sig.options["queue"] = "slow"``. Here a signature holds an
-immutable *expression* instead: a `Leaf` for a single task, or a chain, group or chord of further expressions.
+immutable expression instead.
 
 `ExpressionMapping` therefore computes the values from the expression when they are read, and builds a new expression
 when one is set. The nested dictionaries and lists that it returns are copies that pass their changes back

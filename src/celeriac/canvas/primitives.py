@@ -1,11 +1,8 @@
 """The `chain` and `group` primitives, which are composed of other signatures.
 
-A signature keeps its contents in `stored_expression`, an immutable tree of *expressions* (unrelated to the expression
-of a worker).
-
 A program may change a signature after it has put it into a workflow. In Celery, that changes the workflow too, unless
-Celery has copied the signature. To behave in the same way, a workflow remembers the signatures that Celery would not
-have copied. These are its *sources*, in `linked_sources`, and `celeriac.canvas.sources` applies their changes.
+Celery has copied the signature. To behave in the same way, the sources of a workflow (`linked_sources`) are those
+signatures that Celery would not have copied, and `celeriac.canvas.sources` applies their changes.
 """
 
 # A signature creates chains and stamps itself, so these modules import each other, lazily or for types only.

@@ -1,11 +1,6 @@
 """Sending of workflows: assign all task ids, then publish the first tasks in one batch.
 
-A workflow arrives here as a *expression*, which is unrelated to the expression of a worker. It is a `Leaf`, which is a
-single task, or a `Chain`, `Group` or `Chord` of further expressions. To *freeze* an expression is to give each of its
-tasks and groups an id.
-
-`starts` turns the frozen expression into *start actions*: a `SendCall` for each task that can run at once, and a
-`BeginChord` for each chord that has to be registered in the result backend first. The later steps travel inside the
+The expression of the workflow is frozen, and `starts` turns it into start actions. The later steps travel inside the
 messages of the first tasks, and workers send them.
 """
 
@@ -143,8 +138,8 @@ def _send_flat_chain(
 
     Returns None, and sends nothing, if a step needs the general path. That is the case if the step is not a single
     registered task, is a map or has callbacks, or if its task has a result backend of its own or has parameters that
-    are converted by their annotations (*models*). It is also the case if an option such as `fair_by` reads the task's
-    arguments (`key_arguments`), while a decorator or a `__call__` may supply some of them (`hides_signature`).
+    are converted by their annotations. It is also the case if an option such as `fair_by` reads the task's arguments
+    (`key_arguments`), while a decorator or a `__call__` may supply some of them (`hides_signature`).
     """
     tasks = app.tasks
     next_id = DerivedIds.random()

@@ -1,12 +1,10 @@
 """The `Signature` class: a task call, possibly with partial arguments, that can be passed around and combined.
 
-A signature holds an immutable *expression*, which is unrelated to the expression of a worker: a `Leaf` for a single
-task, or a `Chain`, `Group` or `Chord` of further expressions. A method that changes the signature builds a new
-expression for `set_expression`.
+A signature holds an immutable expression. A method that changes the signature builds a new expression for
+`set_expression`.
 
 In Celery, a change of one signature also shows in the workflows that contain it. `celeriac.canvas.sources` reproduces
-that with two lists. `linked_parts` has the signatures that were obtained from a workflow, as in ``workflow.tasks[0]``.
-`linked_sources` has the *sources*: the signatures that it was built from or was given as callbacks.
+that with the two lists `linked_parts` and `linked_sources`.
 """
 
 # ruff: noqa: PYI019 - typing has Self from 3.11 only

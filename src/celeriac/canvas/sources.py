@@ -1,13 +1,12 @@
 """How a signature keeps its expression up to date with its parts, and with the signatures that it was built from.
 
 In Celery, signatures are dictionaries that contain each other, so changing one also changes the workflows that contain
-it, except where Celery has made a copy. Here each signature holds an immutable *expression*, the tree of its tasks, and
-this module passes the changes on. A *holder* is any signature, whether it is a single task or a workflow.
+it, except where Celery has made a copy. Here each signature holds an immutable expression, and this module passes the
+changes on.
 
-A *part* is obtained from a workflow, as in ``workflow.tasks[0]``. Changes pass between the two at once, in both
-directions. A *source* was given to a workflow, or linked as a callback. Its changes pass only to the workflow, so one
-signature can be used in many. They are applied when the workflow is next read, so a source needs no reference to its
-workflows.
+Changes pass between a workflow and its linked parts at once, in both directions. The changes of a source pass only to
+the workflow, so one signature can be used in many. They are applied when the workflow is next read, so a source needs
+no reference to its workflows.
 
 To keep reads cheap, the process has one *revision*, an object that is replaced whenever any source changes. A signature
 remembers the revision at which it was last up to date, and looks at its sources only if the current one differs.

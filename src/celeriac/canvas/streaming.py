@@ -1,8 +1,8 @@
 """Sending of a chord while its header is still being generated.
 
 If the header of a chord is an iterator, its first members can run before the last ones exist. `stream_chord` reads the
-members one by one and *freezes* each, which gives it its ids. `streamed_starts` turns them into *start actions*, each
-of which sends a call or registers a chord in the result backend, and `_Outbox` carries those out in batches.
+members one by one and freezes each. `streamed_starts` turns them into start actions, and `_Outbox` carries those out in
+batches.
 
 The size of the header is known only at the end. The chord is therefore first registered with a size that is never
 reached, and again with its true size before the last member is sent.

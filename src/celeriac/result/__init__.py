@@ -3,6 +3,13 @@
 A call returns before its task has run, so the caller gets a handle with which it can wait for the outcome and read it
 later. Read `async_result.py` first, which has that handle. `backend.py` has the object behind `app.backend`, which
 reads and writes results by id. Both reach the result store through `_client/results.py`.
+
+Terms
+-----
+
+- The *parent results* of a result are those of the earlier steps of its workflow.
+- Its *leaf results* are those of the single tasks that it consists of, at any depth: the result itself for one task,
+  and the members for a group.
 """
 
 from __future__ import annotations

@@ -1,17 +1,16 @@
 """The `AsyncResult` class: a handle for waiting for one task and reading its state, result and descendants.
 
 ``delay()`` and ``apply_async()`` return a handle, and a program can make one from any task id. The handle has no
-connection of its own. It asks the app's result consumer (`celeriac._client.results`) for the task's *record*, the
-encoded state and result that a worker has stored, and decodes that into a `ResultMeta`. `get` blocks the calling
-thread, with the help of `celeriac.result.sync_wait`, and `aget` waits through `celeriac.result.async_wait`.
+connection of its own. It asks the app's result consumer (`celeriac._client.results`) for the task's record, and decodes
+that into a `ResultMeta`. `get` blocks the calling thread, with the help of `celeriac.result.sync_wait`, and `aget`
+waits through `celeriac.result.async_wait`.
 
 A handle caches a successful outcome, which cannot change, and then makes no further requests. A failure is normally
 read anew each time, because the task may be requeued and end differently.
 
-Handles are related in two directions. The *parents* of a handle are the earlier steps of its workflow, and are known
-from the moment when the workflow is sent. If one of them fails, this task may never run, so a wait also *follows* them:
-it watches their records too, and raises their exception. The *children* of a handle are the tasks that its task has
-sent, and are known only from its record.
+Handles are related in two directions. The parent results of a handle are known from the moment when the workflow is
+sent. If one of them fails, this task may never run, so a wait also *follows* them: it watches their records too, and
+raises their exception. Its `children` are the tasks that its task has sent, and are known only from its record.
 """
 
 from __future__ import annotations
@@ -412,7 +411,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
     ) -> ResultMeta:
         """Block until the task has a final record, and return it decoded. Raises TimeoutError.
 
-        A *plain* wait needs only that record: it follows no parents, reports no states and is not inside a task. Only
+        A *plain wait* needs only that record: it follows no parents, reports no states and is not inside a task. Only
         such a wait can take the result from a read of its whole group, or skip the first read.
         """
         app = self._app or self.app

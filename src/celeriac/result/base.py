@@ -1,8 +1,4 @@
-"""The base class of single results and result sets.
-
-The *parents* of a result are the results of the earlier steps of its workflow. Its *leaves* are the results of the
-single tasks that it consists of: the result itself for one task, and the members for a group.
-"""
+"""The base class of single results and result sets."""
 
 from __future__ import annotations
 

@@ -7,9 +7,8 @@ nothing. That lookup runs in a thread with its own connection, which bounds the 
 waits for. The search for a TimeoutError reads only the front of a few queues. A *thorough* search reads more, and also
 looks messages up by their ids.
 
-A *depth* has the numbers of messages in one queue, by state. A *view* (`PeekedMessage`) is a message that was read
-without claiming it. A message is *parked* if the worker that received it lacks its task, or if the call is *unfit*,
-which means that its arguments do not fit that worker's version of the task.
+A `Depth` has the numbers of messages in one queue, by state. A *view* (`PeekedMessage`) is a message that was read
+without claiming it.
 """
 
 from __future__ import annotations
@@ -542,8 +541,8 @@ class Explainer:
     def _describe(self, depth: Depth, peeked_message: PeekedMessage) -> Reason:
         """Describe what a message waits for, in a text without a subject.
 
-        A suspended durable task has a *timer*, a delayed message that resumes it when the time of its wait is over. The
-        text is empty for the timer of a wait that has already ended, because that timer says nothing about the task.
+        A suspended durable task has a timer in its queue. The text is empty for the timer of a wait that has already
+        ended, because that timer says nothing about the task.
         """
         message = peeked_message.message
         if peeked_message.state == "claimed":

@@ -1,7 +1,6 @@
 """The `ResultSet` class: a handle to the results of several tasks.
 
-A member of a set may itself be a set. The *leaves* are the results of the single tasks at any depth. A *record* is the
-encoded state and result of a task as the backend stores it, and a ``meta`` (`ResultMeta`) is its decoded form.
+A member of a set may itself be a set. A ``meta`` (`ResultMeta`) is the decoded form of a record.
 """
 
 from __future__ import annotations

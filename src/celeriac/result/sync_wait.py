@@ -4,8 +4,8 @@
 is done by `celeriac._client.results`, which returns encoded records. This module adds what the public methods promise
 beyond that:
 
-- A task in a workflow may never run if an earlier step fails. The ids of those steps are *followed*: their records are
-  watched too, and if one of them fails, its exception is raised.
+- A task in a workflow may never run if an earlier step fails. The ids of those steps are passed as `parent_ids`. Their
+  records are watched too, and if one of them fails, its exception is raised.
 - The caller's ``on_message`` receives the states of the awaited tasks as dictionaries.
 - A task that waits for another task occupies a slot of its worker. The functions tell the pool about the wait
   (`celeriac.result.in_tasks`), so that other tasks can use the slot meanwhile. They read the records first, to avoid

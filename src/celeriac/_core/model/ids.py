@@ -9,8 +9,8 @@ ones. They are still plain UUID strings, as Celery's clients expect::
                    ^^^                      a counter
                         ^^^ ^^^^^^^^^^^^    random
 
-The steps of a workflow get *derived* ids instead, which are computed from a seed
-(`celeriac._core.model.workflows.derived_ids`). Those are version 8 UUIDs, and only their first nine digits are a time.
+The steps of a workflow get derived ids instead (`celeriac._core.model.workflows.derived_ids`). Those are version 8
+UUIDs, and only their first nine digits are a time.
 """
 
 from __future__ import annotations

@@ -5,11 +5,9 @@ pauses, on the order of lanes and on limits, and only the workers know what they
 
 This module corrects the broker's counts, and gives the result as `QueueCounts`. It uses these terms:
 
-- A *lane* is the part of a queue that holds the calls with one key, or those that wait for one limit. A lane is *open*
-  if its first task could start now.
-- A *bucket* is the stored use of a cluster-wide limit or, if the limit has keys, of one key.
-- A *timer* is the delayed message that wakes a suspended durable task. If the wait ends early, the timer stays in the
-  queue although it no longer stands for a task. It is then *spent*.
+- An *open lane* is one whose first task could start now.
+- If the wait of a durable task ends early, its timer stays in the queue although it no longer stands for a task. It is
+  then *spent*.
 - The *fronts* of a queue are the first ready messages of its priorities.
 """
 
@@ -267,7 +265,7 @@ class QueueCounter:
         """Return `depth` with the messages that workers are skipping counted as ready.
 
         A worker with one full pool keeps claiming and returning the messages of that pool, in order to find tasks for
-        another pool. It *skips* them. Such messages still wait for a slot, and they can be the whole queue.
+        another pool. Such skipped messages still wait for a slot, and they can be the whole queue.
         """
         skipped = [each.skipped for each in holdings]
         if not any(skipped):

@@ -1,12 +1,12 @@
 """The names of a task's positional arguments, for all the features that read an argument by its name.
 
-There are four: *keys*, which are the arguments that options such as `fair_by` and `limit_by` name; the conversion of
-arguments to their annotated types; `task_hidden_arguments`; and searches for calls with a certain argument.
+There are four: the keys of options such as `fair_by` and `limit_by`; the conversion of arguments to their annotated
+types; `task_hidden_arguments`; and searches for calls with a certain argument.
 
 A message holds only the values, so the names come from the function's signature. But code that runs before the function
 may add or remove arguments, which *shifts* the others to other positions. One rule decides, once for each task: **the
 names are known unless a decorator, a `__call__` or a `before_start` hook may change the arguments** (see
-`celeriac._core.model.calls.forwarding`). Below, *wrapper* stands for both a decorator and a `__call__`.
+`celeriac._core.model.calls.forwarding`).
 
 If they are not known, a search takes no positional value for a parameter, and all of them are masked if one parameter
 is hidden. Keys and annotations cannot be as strict, because they would refuse calls that work. They refuse only a call

@@ -9,9 +9,8 @@ The choice is made in the sender, before the call is encoded, and takes two step
 2. The caller merges the route with the options of the task and of the call. `Router.address_of` turns the resulting
    ``queue``, ``exchange`` and ``routing_key`` into a `Destination`.
 
-An *exchange* is AMQP's way of distributing a message to queues by its routing key. RabbitMQ and Redis have exchanges.
-On other brokers, this module selects the queue itself from the queues that the app declares, and refuses an exchange
-that it cannot imitate.
+RabbitMQ and Redis have exchanges. On other brokers, this module selects the queue itself from the queues that the app
+declares, and refuses an exchange that it cannot imitate.
 
 Celery ignores a direct exchange that comes without a routing key, and a routing key that comes without an exchange.
 Under Celeriac's own rules, either can select a queue. With the compatibility package, Celery's rules apply.

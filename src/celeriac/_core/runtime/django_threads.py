@@ -5,7 +5,7 @@ of a coroutine therefore go through ``sync_to_async`` of the library asgiref, wh
 coroutine's *query thread*. asgiref chooses the first of these that exists:
 
 1. The thread that is waiting for the coroutine in ``async_to_sync`` (``AsyncToSync.executors.current``).
-2. The thread of the current ``ThreadSensitiveContext``, which is called a *scope* here.
+2. The thread of the current ``ThreadSensitiveContext``, the *query scope*.
 3. One thread that all coroutines share.
 
 Django is used only if the program has loaded it.

@@ -1,14 +1,14 @@
 """Monkey patching of the standard library for the gevent and eventlet pools, and undoing it for other processes.
 
-These two *green pools* run tasks in greenlets. That works only if their library has *patched* the standard library, by
+These two green pools run tasks in greenlets. That works only if their library has *patched* the standard library, by
 replacing sockets, locks and threads with versions that switch to another greenlet instead of blocking. The patch must
 be applied before the app is imported, so the command line calls `maybe_patch_concurrency` first. If only the settings
 name the pool, the worker calls `patch_late`, which logs a warning.
 
 The worker's other processes are forked after that import, and would inherit the patch. But the supervisor and the node
 need real threads: with greenlets, one blocking call in the node would stop the renewal of its leases. Neither library
-can undo its patch, so this module does. To *suspend* the patch is to put the original attributes of the standard
-library back and remember the patched ones. To *resume* it is to exchange them again.
+can undo its patch, so this module does. It can suspend the patch, by putting the original attributes of the standard
+library back and remembering the patched ones, and resume it by exchanging them again.
 
 | Process | Patch |
 |---|---|

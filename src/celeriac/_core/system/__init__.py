@@ -10,4 +10,10 @@ beside each of them. Windows has no signals, process groups or Unix sockets, so 
 `channels.py` provide substitutes there (ADR 61).
 
 Only `readings.py` imports psutil, which may be missing. `interpreter.py` has the differences between CPython and PyPy.
+
+Terms
+-----
+
+- A *notification* carries no data, and wakes the processes that listen on a *channel*. A *datagram* carries data.
+- The range of a file lock is counted in *lock units*, which are blocks of a size that the caller chooses.
 """

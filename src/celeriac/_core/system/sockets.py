@@ -93,8 +93,8 @@ def new_poller() -> Poller:
 class _ThreadPoller:
     """A `Poller` for systems without epoll.
 
-    `poll` waits for the registered descriptors, the *members*, directly. The first call of `fileno` starts a thread,
-    which waits for the members too, and keeps the poller's own descriptor readable for as long as a member is.
+    `poll` waits for the registered descriptors, its members, directly. The first call of `fileno` starts a thread,
+    which waits for them too, and keeps the poller's own descriptor readable for as long as one of them is.
     """
 
     _IDLE_S = 1.0

@@ -1,13 +1,10 @@
 """Conversion of a task's arguments and result with the codecs of its annotations.
 
-A serializer such as JSON knows only a few types, the *plain data*. A *codec* belongs to one annotation. It *dumps* a
-value of that type to plain data, and *loads* the value from such data. The caller dumps the arguments, and the worker
-loads them. With pickle nothing is checked or converted. A task whose annotations name only JSON's own types has no
-overhead, either when it is called or when it runs.
+The caller dumps the arguments, and the worker loads them. With pickle nothing is checked or converted. A task whose
+annotations name only JSON's own types has no overhead, either when it is called or when it runs.
 
-A *model* is a dataclass, an attrs class, a msgspec struct or a pydantic model. Annotations are often wrong, so a value
-that does not fit usually passes unchanged. It is refused only if its codec is *enforced*, which is the case if the
-annotation determines a model. The data of a pydantic model may have a *mark*: an extra key that lists its unset fields.
+Annotations are often wrong, so a value that does not fit usually passes unchanged. It is refused only if its codec is
+*enforced*, which is the case if the annotation determines a model.
 
 `TaskModels` does this for every task. `with_pydantic_validation` implements Celery's task option ``pydantic=True``.
 """
@@ -235,8 +232,8 @@ class TaskModels:
         """Return whether a call shows that its positional values are not for the parameters in their positions.
 
         A decorator around the task's function may add or remove positional arguments. The caller's values are then
-        *shifted* against the signature, and each would be converted with the annotation of a neighbouring parameter.
-        The caller of this method refuses a call for which it returns True.
+        shifted against the signature, and each would be converted with the annotation of a neighbouring parameter. The
+        caller of this method refuses a call for which it returns True.
 
         A call that is complete and fits the annotations is no evidence of a shift, and has to be accepted. Such calls
         are normal for a decorator that only passes its arguments on. That includes values that are already plain data,

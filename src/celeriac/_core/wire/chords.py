@@ -1,8 +1,7 @@
 """Encoding of the results that are collected for a chord.
 
-A chord is a group of tasks, its *header*, followed by a task, its *body*, that receives their results. The result of
-each header task is stored as one *part*, also called an *entry*: ``[1, id, state, result]`` in the result serializer.
-The *saved group* is a separate record of the ids in the header, in Celery's nested form for them, the *result tuple*.
+The result of each header task is stored as one chord part: ``[1, id, state, result]`` in the result serializer. The
+*saved group* is a separate record of the ids in the header, as a result tuple.
 
 In an app that signs its messages, a worker signs the body's message, with these results as its arguments. A forged part
 would thus get a valid signature. With the setting `security_signed_headers`, the parts are therefore signed too.
@@ -31,7 +30,7 @@ _VERSION = 1
 _SIGNING = Sealing(signs=True)
 _NOT_SIGNING = Sealing()
 OFFLOADED = b"\xc1blob "
-"""The prefix of an entry whose data is in the blob store. A reference to the data follows, and is what gets signed."""
+"""The prefix of a part whose data is in the blob store. A reference to the data follows, and is what gets signed."""
 
 
 def encode_part(group_id: str, task_id: str, state: str, value: Any, serializer: Serializer) -> bytes:
@@ -62,13 +61,13 @@ def decode_part(group_id: str, data: bytes, formats: ResultFormats) -> tuple[str
     return task_id, state, value
 
 
-def sign_part(group_id: str, entry: bytes) -> bytes:
-    """Sign an entry for one chord, unless Celery's workers may have to read it."""
-    return seal(_SIGNING, ("chord result", group_id), entry) if signs_strictly() else entry
+def sign_part(group_id: str, part: bytes) -> bytes:
+    """Sign a part for one chord, unless Celery's workers may have to read it."""
+    return seal(_SIGNING, ("chord result", group_id), part) if signs_strictly() else part
 
 
 def verify_part(group_id: str, data: bytes) -> bytes:
-    """Return the entry without its signature. Raises SignatureError if that is required, and is wrong or missing."""
+    """Return the part without its signature. Raises SignatureError if that is required, and is wrong or missing."""
     try:
         return unseal(_SIGNING if signs_strictly() else _NOT_SIGNING, ("chord result", group_id), data)
     except SignatureError as exc:

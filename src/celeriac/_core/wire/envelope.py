@@ -16,7 +16,7 @@ the prefix ``celeriac_``. This is an envelope, with its body and its headers sho
      "delivery_tag": "t1"}}
 
 A broker also has to know when a message is due and what has happened to it so far. Celeriac's envelopes therefore start
-with a *marker*, which Celery ignores and server-side scripts can read without parsing the rest::
+with an envelope marker, which Celery ignores and server-side scripts can read without parsing the rest::
 
     {"celeriac": [1, <eta in POSIX seconds or null>, <deliveries>, <crashes>, <run history>], "body": ...
 
@@ -24,9 +24,8 @@ A message without a marker, such as one from Celery, gets one when it is requeue
 appear:
 
 - ``"celeriac_place": <number>`` ends a requeued envelope. Only the scripts read it.
-- ``"celeriac_lane": "<entry>"`` follows the marker of a message that waits in a lane, which is a part of a queue
-  (`celeriac._core.model.ports.lanes`). The *entry* names the lane and says whether it is ordered; ``lanes.lua``
-  describes its format.
+- ``"celeriac_lane": "<entry>"`` follows the marker of a message that waits in a lane. The entry names the lane and says
+  whether it is ordered; ``lanes.lua`` describes its format.
 
 Decoding tries a strict, typed decoder first, and then the lenient one of `celeriac._core.wire.envelope_parts`. It never
 raises. Data that is no envelope becomes an *unreadable* message with the original bytes as its body, so that a worker

@@ -1,8 +1,7 @@
 """The fields of a message envelope, and a lenient parser for envelopes written by other clients.
 
-An *envelope* is the JSON object in which Celery packs a whole message for a store such as Redis. It has the members
-``body``, ``content-type``, ``content-encoding``, ``headers`` and ``properties``. Celeriac adds a *marker*:
-``"celeriac": [1, <ETA or null>, <deliveries>, <crashes>, <run history>]``.
+An envelope has the members ``body``, ``content-type``, ``content-encoding``, ``headers`` and ``properties``. Celeriac
+adds the envelope marker: ``"celeriac": [1, <ETA or null>, <deliveries>, <crashes>, <run history>]``.
 
 `celeriac._core.wire.envelope` writes envelopes and reads the usual ones with a strict decoder. It falls back on
 `parse_envelope_lenient`, which tolerates missing members and most values of a wrong type.

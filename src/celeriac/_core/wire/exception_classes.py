@@ -1,11 +1,11 @@
 """Finding exception classes among those that are loaded, and making their instances without a constructor.
 
 Names come from stored records, so nothing here imports a module. Where a class cannot show an error as it was raised,
-the error is an instance of a *stand-in*: a subclass with the same name, which the same ``except`` clauses catch.
+the error is an instance of a stand-in.
 
 A class is *named* if its module and its qualified name lead to it. A class that is defined inside a function usually is
-not. A *slot* is an attribute that an instance stores outside its ``__dict__``. An *absent* attribute is one that the
-original error had but the record lacks, so the rebuilt error must not show any value for it.
+not. An *absent* attribute is one that the original error had but the record lacks, so the rebuilt error must not show
+any value for it.
 """
 
 from __future__ import annotations

@@ -4,10 +4,10 @@ Celeriac's exceptions are written under the names of their counterparts in Celer
 are read back as Celeriac's classes. A class without a counterpart is written under its own name in data formats. A
 pickle must name an importable class, so it uses the nearest base class that has a counterpart.
 
-In this module, a *record* is the dict that stands for one exception. It has Celery's keys ``exc_type``, ``exc_module``
-and ``exc_message``, which holds the arguments. A reader calls the class with those arguments. That does not always give
-the same error, for example if the constructor formats its arguments into a text. The writer therefore makes the same
-call as a trial, and adds *corrections* in keys that Celery ignores:
+An error record has Celery's keys ``exc_type``, ``exc_module`` and ``exc_message``, which holds the arguments. A reader
+calls the class with those arguments. That does not always give the same error, for example if the constructor formats
+its arguments into a text. The writer therefore makes the same call as a trial, and adds *corrections* in keys that
+Celery ignores:
 
 - ``exc_text``: the text of the error.
 - ``exc_absent``: the names of the attributes that would get a wrong value. The reader removes them.
@@ -17,8 +17,7 @@ call as a trial, and adds *corrections* in keys that Celery ignores:
   class that a function has made, and by `caught_error_record`.
 
 If the reader has not loaded the class, or the class cannot show the error as it was raised, the reader makes a
-*stand-in*: a new class with the same name, which inherits from the real class or its bases where it can. An instance of
-a stand-in remembers the record that it was made from, its *origin*. A *placeholder* is a stand-in that inherits only
+stand-in, which inherits from the real class or its bases where it can. A *placeholder* is a stand-in that inherits only
 from `Exception`.
 """
 
@@ -403,8 +402,8 @@ def caught_error_record(exc: BaseException, encodable: Callable[[Any], object]) 
 
     This is for errors that a durable task catches, and has to see in the same way when its body is replayed.
 
-    Enums, models, tuples, sets, dict keys and exceptions in them keep their types. An argument that cannot be encoded is
-    replaced by its repr, and such an attribute is left out.
+    Enums, models, tuples, sets, dict keys and exceptions in them keep their types. An argument that cannot be encoded
+    is replaced by its repr, and such an attribute is left out.
     """
     return _caught_record(exc, encodable, (id(exc),))
 

@@ -52,7 +52,7 @@ class HeaderFields(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     """
     stamped_headers: Sequence[str] | None = None
     stamps: Mapping[str, Any] | None = None
-    """Celery's *stamps*: values with which a user labels the calls of a workflow. `stamped_headers` has their names."""
+    """The stamps of the call. `stamped_headers` has their names."""
     compression: str | UnsetType | None = UNSET
 
 

@@ -1,13 +1,11 @@
 """The messages that a node and its children exchange, and their encoding on a socket.
 
-The node sends a child *jobs*, which are the task messages that it has claimed from the broker, and the child answers
-with their outcomes. Each message between the two is a *frame*. The node's side of the exchange is
-`celeriac._core.pools.pool`, and the child's side is its host (`celeriac._core.pools.hosts`). Both encode frames with
-`pack` and decode them with a `FrameReader`.
+The node sends a child jobs, and the child answers with their outcomes. The node's side is `celeriac._core.pools.pool`,
+and the child's side is its host (`celeriac._core.pools.hosts`). Both encode frames with `pack` and decode them with a
+`FrameReader`.
 
-Each child has two sockets. The *data* socket carries the jobs, and all frames from the child. The *control* socket
-carries the node's other requests, so that they do not wait behind large jobs. Frames refer to a job by `seq`, the
-number that the node has given to it. A *slot* is a child's capacity for one running job.
+Each child has a data socket and a control socket, so that the node's other requests do not wait behind large jobs.
+Frames refer to a job by `seq`, the number that the node has given to it.
 
 On the socket, a frame is a length, a check value and one msgpack value. The length and the check value are 4 bytes
 each, little-endian. The check value is the length XOR a constant. It detects stray writes to the socket, such as a task
@@ -59,7 +57,7 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
     history: int
     """Earlier starts of the task (see `celeriac._core.model.marks.attempts`)."""
     is_plain: bool = False
-    """Whether the job is *plain*: it uses no feature that needs handling, so the child may take a shorter path.
+    """Whether the job is plain, so that the child may take a shorter path.
 
     `celeriac._core.engine.plain` has the conditions.
     """

@@ -1,9 +1,9 @@
 """Encoding and decoding of task messages in Celery's message protocol 2.
 
-Celeriac uses Celery's format, so that either can run the tasks that the other sends. A message has *headers*, a JSON
-object with the task's name, its id and options such as time limits, and a *body*, which is ``[args, kwargs, links]`` in
-the task's serializer. The *links* are the calls that depend on this one: its callbacks, its error callbacks, the rest
-of its chain, and the body of its chord. The call ``pay.delay(17, amount=5)`` gives::
+Celeriac uses Celery's format, so that either can run the tasks that the other sends. The headers of a message are a
+JSON object with the task's name, its id and options such as time limits. Its body is ``[args, kwargs, links]`` in the
+task's serializer. The *links* are the calls that depend on this one: its callbacks, its error callbacks, the rest of
+its chain, and the body of its chord. The call ``pay.delay(17, amount=5)`` gives::
 
     headers  {"lang":"py","task":"shop.pay","id":"01a2da4a-c68e-78b7-8e1b-8e45dcd8ed16","shadow":null,"eta":null, ...}
     body     [[17], {"amount": 5}, {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]
@@ -17,11 +17,10 @@ reads only what it needs:
 | `decode_request` | A child | The `RequestFields`: all headers, the arguments and the links |
 | `decode_lazily` | A child | A `LazyRequest`: the arguments now, and the headers if something reads them |
 
-The last of these is a shortcut for a *plain job*: a message without links whose task uses no option that needs special
-handling (`celeriac._core.engine.plain`).
+The last of these is a shortcut for a plain job (`celeriac._core.engine.plain`).
 
 Headers are first read by a strict, typed decoder, which is fast. If another client has written them in a form that it
-refuses, the *lenient* decoder of `celeriac._core.wire.headers` takes over. A message without the header ``task`` is in
+refuses, the lenient decoder of `celeriac._core.wire.headers` takes over. A message without the header ``task`` is in
 protocol 1, and is passed to `celeriac._core.wire.protocol1`.
 """
 

@@ -19,9 +19,7 @@ keys remain readable JSON. This is the payload of a task that has returned 5::
         "task_id": "order-17",
     }
 
-A *result tuple* is the form in which Celery stores a reference to another result: ``[[id, parent], members]``, where
-`members` is null except for a group. ``children`` is a list of them, and the record of a saved group (`encode_group`)
-holds one.
+``children`` is a list of result tuples, and the record of a saved group (`encode_group`) holds one.
 """
 
 from __future__ import annotations
@@ -97,10 +95,7 @@ class ResultMeta(Struct, frozen=True, gc=False, kw_only=True):
     status: str
     result: Any = None
     marked_result: Any = None
-    """The result as it was stored, if it has *marks*, and otherwise None.
-
-    A mark is an extra key in the data of a pydantic model that lists its unset fields. `result` is without the marks.
-    """
+    """The result as it was stored, if it has unset marks, and otherwise None. `result` is without the marks."""
     traceback: str | None = None
     children: Sequence[Any] | None = None
     date_done: str | None = None
@@ -325,7 +320,7 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
     """Decode a result record.
 
     `accept` lists the serializers that may be read, and also names the keys that decrypt. An encrypted result is stored
-    as a *token*, a text in the place of the result. If `decrypts` is false, it is returned in that form.
+    as a text with a Fernet token. If `decrypts` is false, it is returned in that form.
 
     Raises:
         DecodeError: The record is malformed or was encrypted for another task, or `accept` names no key for it.

@@ -2,8 +2,8 @@ r"""Sealing stored values, so that someone without a key can neither change them
 
 A worker builds some messages from stored values. For example, it passes a recorded result on to the next step of a
 workflow. It signs or encrypts those messages with its own key, so whoever could write the stored values could have a
-call of their choice run. To *seal* a value is to sign or encrypt it together with its *purpose*, a tuple that says what
-the value is for, such as ``("chord result", group_id)``. `unseal` returns the value only for the same purpose.
+call of their choice run. Such values are therefore sealed, and `unseal` returns a value only for the purpose that it
+was sealed with.
 
 | Form | Bytes |
 |---|---|

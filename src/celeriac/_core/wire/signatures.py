@@ -1,8 +1,6 @@
 """Conversion between workflow expressions and the signature dicts sent in messages.
 
-In this module, a *expression* is a part of the immutable tree that describes a workflow, and not the worker's process.
-It is a `Leaf`, which is one call, or a `Chain`, a `Group` or a `Chord` of further expressions. A *signature dict* is
-Celery's form of the same thing. An *errback* is an error callback.
+A *signature dict* is Celery's form of an expression. An *errback* is an error callback.
 
 A signature dict has six keys: ``task, args, kwargs, options, subtask_type, immutable``. Chains and groups keep their
 members in ``kwargs["tasks"]``, and chords in ``kwargs["header"]`` and ``kwargs["body"]``. Callbacks are in the options

@@ -1,10 +1,10 @@
 """Reads signatures and annotations of user code, where an annotation may name something only type checkers import.
 
-A task's function may have decorators. The function that a decorator returns is a *wrapper*, and has the decorated
-function in ``__wrapped__``. With ``bind=True``, the outermost wrapper becomes a method of the task, and gets the task
-as its first argument. Usually it passes that on. But a wrapper such as ``def wrapper(task, *args)`` may *keep* the task
-and call ``function(*args)``. `inspect.signature` leaves out the function's first parameter in both cases, which is
-wrong in the second. `signature_of` corrects that.
+A task's function may have decorators. The wrapper that a decorator returns has the decorated function in
+``__wrapped__``. With ``bind=True``, the outermost wrapper becomes a method of the task, and gets the task as its first
+argument. Usually it passes that on. But a wrapper such as ``def wrapper(task, *args)`` may keep the task and call
+``function(*args)``. `inspect.signature` leaves out the function's first parameter in both cases, which is wrong in the
+second. `signature_of` corrects that.
 """
 
 from __future__ import annotations

@@ -2,20 +2,14 @@
 
 An option can come from a task's declaration, from the app's settings or from the command line. The worker and the other
 packages below `celeriac.app` in the import order should not have to know that. The options are therefore validated and
-merged beforehand, and the result is passed down as a *policy*:
+merged beforehand, and the result is passed down as a policy:
 
 - `TaskPolicy` has the options of one task. The classes before it describe single options, such as limits and
-  uniqueness. Several of them apply by a *key*, which is the combination of the values of some of a call's arguments,
-  such as a customer id (`KeyArgument`).
-- `PoolPolicy` describes one *pool*, a group of children of one kind. A *child* is a process that runs tasks, and a
-  *slot* is its capacity for one running task.
-- `EnginePolicy` has the settings of the *engine*, the part of a worker's node that decides which messages to claim and
-  where to run them. A *job* is a message that the node has claimed and not yet settled. A busy child may hold further
-  jobs in a queue, and the node can *recall* those, which means asking the child to return them.
-  `celeriac._core.engine.state` defines the engine's other terms.
-
-The *slot table* is the shared memory in which the children record their running jobs. Its size is fixed when the worker
-starts, so `PoolPolicy` also says how many children a pool can have at most.
+  uniqueness. Several of them apply by a key, which may combine the values of several of a call's arguments
+  (`KeyArgument`).
+- `PoolPolicy` describes one pool. The size of the slot table is fixed when the worker starts, so it also says how many
+  children the pool can have at most.
+- `EnginePolicy` has the settings of the engine.
 """
 
 from __future__ import annotations
@@ -50,10 +44,7 @@ _CHILDREN_PER_SHARED_CHILD = 12
 Half of them may be finishing their jobs after recycling. The others replace children that are stuck.
 """
 ISOLATED_CHILDREN_MAX = 80
-"""How many children of a pool may run isolated jobs at once: a few, and one more for each whose job waits for results.
-
-A job is *isolated* if it may have crashed a process that ran several jobs. It must then run in a child of its own.
-"""
+"""How many children of a pool may run isolated jobs: a few, and one more for each whose job waits for results."""
 
 
 class KeyField(Struct, frozen=True):
@@ -154,8 +145,8 @@ def key_label(arguments: tuple[KeyArgument, ...]) -> str:
 class LaneRule(Struct, frozen=True):
     """A task's `fair_by` or `ordered_by`, which puts its calls into lanes by the values of some arguments.
 
-    A *lane* is the part of a queue that holds the calls with one key. The broker serves the lanes in turn. In an
-    ordered lane, a call does not start before the previous one has ended.
+    The broker serves the lanes of a queue in turn. In an ordered lane, a call does not start before the previous one
+    has ended.
     """
 
     by: tuple[KeyArgument, ...]
@@ -384,10 +375,7 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     respawn_max_s: float = 10.0
     """The maximum delay before restarting a child that keeps dying during startup."""
     searches: bool = True
-    """Whether a worker with several pools *searches* its queues. See `BrokerFacts.is_searchable`.
-
-    To search is to claim and return the messages for a full pool, in order to reach those for a pool that has room.
-    """
+    """Whether a worker with several pools searches its queues. See `BrokerFacts.is_searchable`."""
     looks_ahead: bool = False
     """Whether the node can read which tasks come next without claiming them, and so need not search for an unused pool."""
     deferrals_per_s_max: int = 2048

@@ -1,11 +1,10 @@
 """Which revocations apply to a message (ADR 92).
 
 A revocation ends one call and the work that runs in its name, but all that it stores is the id of that call and a time.
-A message therefore has a *cancel scope*, in the header ``cancel_scope``, which says two things:
+A message therefore has a *cancel scope*, in the header ``cancel_scope``, with two things in it:
 
-- Its *ancestors* are the ids of the calls in whose name it runs: its workflow, a task that it replaces, or a durable
-  task that has called it. It is revoked if its own id or one of these is.
-- The time of its call tells a revoked call from a later one with the same id.
+- The ids of its ancestors. The message is revoked if its own id or one of these is.
+- The time of its call, which tells a revoked call from a later one with the same id.
 
 A single call with a generated id needs neither, and has no such header.
 

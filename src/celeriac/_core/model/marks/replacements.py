@@ -1,4 +1,4 @@
-"""Which replacements are *watched*, because other calls wait for their end (ADR 91).
+"""Which replaced tasks are watched (ADR 91).
 
 `celeriac._features.equal_calls.replacements` explains how that end is found.
 """

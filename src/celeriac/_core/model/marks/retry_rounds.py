@@ -1,9 +1,9 @@
 """How a task that has used up its retries gets them again when an operator retries it (ADR 96).
 
 An operator requeues a failed message unchanged, because it may be signed. Its count of retries is therefore still at
-the limit. So the operator also leaves a *grant* in the state store, which describes that one message. A run that is
-about to be refused a retry looks for a grant. If there is one for its message, it begins a new *round*: its retry is
-the first again, and has the number of the round in a header.
+the limit. So the operator also leaves a grant in the state store. A run that is about to be refused a retry looks for a
+grant. If there is one for its message, it begins a new round: its retry is the first again, and has the number of the
+round in a header.
 
 The messages of the new round do not match the grant, so it works once without having to be deleted, and it still works
 if the run is repeated after a crash. A grant is not signed, and is only compared: none of it gets into a message.

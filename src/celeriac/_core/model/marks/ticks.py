@@ -1,8 +1,7 @@
 """The header with which a scheduler or the gateway marks a task that it might send twice, so that workers run it once.
 
-An *entry* is a periodic task with its schedule. In this module, a *run* or *tick* is one due time of an entry, with all
-its retries, or one call that the HTTP gateway sends. Each sending of a run is a *copy*, as when a scheduler has crashed
-before it could record the first. Workers note in the state store which copy they have started, and drop the others.
+A tick, such as one run of an entry, can be sent twice, as when a scheduler has crashed before it could record the first
+sending. Workers note in the state store which copy they have started, and drop the others.
 
 The header can also keep the runs of an entry from overlapping. A run then holds the entry's *overlap key* in the state
 store while it is running. The keys from `waiting_key` and `continued_key` cover the times at which it is unfinished but

@@ -12,8 +12,26 @@ An adapter's class is called as ``Adapter(url, options)`` and must not connect y
 ``durability`` filled in from the settings. Resolve relative paths against ``base_dir``, the directory in which the app
 was created. An invalid URL or option raises `BrokerMisconfigured` or `BackendMisconfigured`.
 
-An optional capability is a *part*: an attribute such as `Broker.admin` or `Backend.chords` that holds an instance of its
-port, or None. A small variation is a *hook*: a method with a default. The guide "Write a broker" has a table of the parts.
+The guide "Write a broker" has a table of the optional capabilities.
+
+Terms
+-----
+
+- The *facts* of an adapter state what it guarantees, such as whether a settlement is one transaction.
+- A *part* is an optional capability: an attribute such as `Broker.admin` or `Backend.chords` that holds an instance of
+  its port, or None.
+- An *adapter hook* is a method with a default, which an adapter overrides for a small variation.
+- A backend is *addressed* if it sends each record only to the process that sent the task, as ``rpc://`` does.
+- To *revive* a dead letter, a parked message or a failure is to return it to its queue.
+- A *scan* goes through the waiting messages of a queue, page by page. Each page has a *cursor*, a text that only the
+  broker understands, from which the next page continues.
+- A *level* says how urgent a priority is on one broker. Several priorities may share a level.
+- An *ordered* lane delivers its next message only when the previous one is done with. Until then, its first message
+  *holds up* the lane.
+- The messages of a queue and priority have two *sides*. The *keyed* side has the lanes that are not ordered. The *plain
+  side* has the messages without a lane, and the first ones of all ordered lanes.
+- The header task that adds the last result to the store *completes* its chord.
+- A *completion record* says that a call of an atomic task has run. It is committed together with the task's own writes.
 """
 
 from celeriac._core.model.ports.adapter import StoreAdapter

@@ -1,9 +1,7 @@
 """The port for queue administration.
 
-Besides its ready, delayed and claimed messages, a broker keeps three kinds that it does not deliver. A *dead letter* is
-a message on which a worker has given up. A *parked* message waits for a worker that has the code for its task. A
-*failure* is the message of a task that has ended with an exception, and is kept so that it can be retried. To *revive*
-any of them is to return it to its queue.
+Besides its ready, delayed and claimed messages, a broker keeps three kinds that it does not deliver until they are
+revived: dead letters, parked messages, and the messages of failures.
 
 ``facts`` stands for the `BrokerFacts` of the broker that has this part.
 """

@@ -6,11 +6,10 @@ id. Workers write the records, and `AsyncResult` reads them through `celeriac._c
 store, it may write the records itself, in the transaction that acknowledges the message.
 
 A backend has to provide only writing, reading and deleting, and callers then poll it for results. One that can notify
-its callers also provides `ResultWaits`. Its *facts* (`BackendFacts`) state what it guarantees. For example, a backend
-is *addressed* if it sends each record only to the process that sent the task, as ``rpc://`` does.
+its callers also provides `ResultWaits`. `BackendFacts` states what it guarantees.
 
-Features such as limits and schedules need a place for data that all processes share. That place is the *state store*,
-and a `StateBackend` is a backend that can serve as one.
+Features such as limits and schedules keep the data that all processes share in the state store. A `StateBackend` is a
+backend that can serve as one.
 """
 
 from __future__ import annotations
@@ -39,8 +38,7 @@ class Backend(StoreAdapter):
     calls `open` before it uses it.
 
     A subclass sets `facts` and implements `open`, `close`, `write`, `read` and `forget`. Each further capability is a
-    *part*: an attribute that holds an object, or None if the backend lacks the capability. Facts and parts can be read
-    before `open`, but the methods of a part need an open backend.
+    part. Facts and parts can be read before `open`, but the methods of a part need an open backend.
     """
 
     facts: BackendFacts

@@ -1,10 +1,9 @@
 """Reading and changing the messages that wait in a queue, however long it is.
 
-A message *waits* if it is ready or delayed, and not claimed. A *scan* goes through these messages in short *pages*.
-Each page returns a *cursor*, a text that only the broker understands, from which the next step continues.
+A queue may be too long to read in one request. A scan therefore goes through its ready and delayed messages in short
+pages, and leaves out the claimed ones.
 
-A *lane* is a part of a queue (`celeriac._core.model.ports.lanes`). An *ordered* lane delivers one message at a time, so
-a delayed message at its front holds up all those behind it.
+A delayed message at the front of an ordered lane holds up all those behind it.
 """
 
 from __future__ import annotations

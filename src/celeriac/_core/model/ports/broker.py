@@ -5,16 +5,13 @@ know only the class `Broker`, so they work alike with every system that has an a
 methods carry a task through its life:
 
 1. A sender calls `publish` to store the message.
-2. A worker's *node*, the process that talks to the broker, calls `take` to *claim* it. A claimed message stays in the
-   broker, but is not delivered to anyone else.
-3. The claim holds under a *lease*, which the node keeps renewing with `extend`. The open broker object that holds the
-   claims is their *lease owner*. If its process dies, the lease ends and the messages are delivered again. On some
-   brokers the lease is the connection itself.
+2. A worker's node calls `take` to claim it.
+3. The claim holds under a lease, which the node keeps renewing with `extend`. If the process of the lease owner dies,
+   the lease ends and the messages are delivered again. On some brokers the lease is the connection itself.
 4. The node calls `settle` to remove the message, return it to its queue or make it a dead letter.
 
-Systems differ in what they can do, and a broker declares that in two ways. Its *facts* (`BrokerFacts`) state what it
-guarantees, such as whether a settlement is one transaction. Its *parts* are optional capabilities. A system that has no
-place for such data as cancellations keeps them in a *state store*, a separate backend that the setting
+Systems differ in what they can do, and a broker declares that with its facts (`BrokerFacts`) and its parts. A system
+that has no room for such data as cancellations keeps them in a separate state store, which the setting
 ``state_backend`` names.
 
 The values that the methods take and return are described in `celeriac._core.model.message`.
@@ -57,11 +54,7 @@ WorkTest = Callable[[Sequence[PeekedMessage]], bool]
 
 
 class SlotTableFile(NamedTuple):
-    """Shared memory for a node's slot table that outlives the node.
-
-    The *slot table* is where the node's children record which messages they are running
-    (`celeriac._core.pools.slot_table`).
-    """
+    """Shared memory for a node's slot table that outlives the node."""
 
     fd: int
     """The broker owns the descriptor and closes it."""
@@ -76,9 +69,8 @@ class Broker(StoreAdapter):
     that sends tasks and in each worker's node, and calls `open` before it uses it.
 
     A subclass sets `facts` and implements `open`, `close`, `publish`, `take`, `settle` and `extend`. The other methods
-    are hooks whose defaults suit a simple store. Each further capability is a *part*: an attribute that holds an
-    object, or None if the broker lacks the capability. Facts and parts can be read before `open`, but the methods of a
-    part need an open broker.
+    are adapter hooks whose defaults suit a simple store. Each further capability is a part. Facts and parts can be read
+    before `open`, but the methods of a part need an open broker.
     """
 
     takes_several_urls: ClassVar[bool] = False

@@ -1,8 +1,7 @@
 """The port through which a result backend counts the header results of chords.
 
-A chord is a group of tasks, its *header*, followed by a *body* that receives their results. The header tasks end in
-different processes, so each adds its result to the store. The task that adds the last one *completes* the chord: it
-receives all results, and starts the body.
+The header tasks of a chord end in different processes, so each adds its result to the store. The task that adds the
+last one receives all results, and starts the body.
 """
 
 from __future__ import annotations

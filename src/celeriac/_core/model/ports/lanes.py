@@ -1,11 +1,8 @@
 """Lanes: parts of a queue that take turns, and that can deliver one message at a time.
 
-The sender puts a message into a *lane* by a key, such as the customer that the call is for. The broker serves the lanes
-in turn, so that one key with many messages does not delay the others. An *ordered* lane delivers its next message only
-when the previous one is done with. Until then, its first message *holds up* the lane, even if it is claimed, delayed or
-*parked* (waiting for a worker that has the code for its task).
-
-A *lease owner* is one open broker object that claims messages, usually that of a worker's node.
+The sender puts a message into a lane by a key, such as the customer that the call is for. The broker serves the lanes
+in turn, so that one key with many messages does not delay the others. In an ordered lane, the first message holds up
+the others even while it is claimed, delayed or parked.
 """
 
 from __future__ import annotations
@@ -54,17 +51,15 @@ class LaneCounts(NamedTuple):
 class Lanes(ABC):
     """The part `Broker.lanes`, of a broker that keeps each message in its `Message.lane`.
 
-    The messages of a queue and priority are divided into two *sides*, the keyed and the plain one. The deliveries to
-    each lease owner alternate between the sides, within a claim and from one claim to the next. A side that has nothing
-    to deliver yields its turn.
+    The deliveries to each lease owner alternate between the two sides of a queue and priority, within a claim and from
+    one claim to the next. A side that has nothing to deliver yields its turn.
 
-    The *keyed* side has the lanes that are not ordered, which take turns. A lane that is alone can fill a whole claim.
-    A claim interleaves the lanes that it takes from. Within a lane, messages keep their publishing order, and a
-    requeued one returns to its position. With `Requeue.keeps_turn`, its side and its lane also get back their turns.
+    On the keyed side, the lanes take turns. A lane that is alone can fill a whole claim. A claim interleaves the lanes
+    that it takes from. Within a lane, messages keep their publishing order, and a requeued one returns to its position.
+    With `Requeue.keeps_turn`, its side and its lane also get back their turns.
 
-    The *plain* side has the messages without a lane and the first ones of all ordered lanes, of which the
-    oldest goes first. Of many ordered lanes, a claim may compare only some. Ordered lanes have the priority in the
-    consumer's option ``task_default_priority``.
+    On the plain side, the oldest message goes first. Of many ordered lanes, a claim may compare only some. Ordered
+    lanes have the priority in the consumer's option ``task_default_priority``.
 
     Of an ordered lane, only the first message is ever claimed, by any lease owner. It stays first when it is requeued,
     when its lease ends, and while it is parked. A follow-up with the id, queue and lane of the settled message (a

@@ -158,7 +158,7 @@ class AtomicKvStore(KvStore):
         """Return a store that shows the keys of all brokers. Adapters do not override it.
 
         Apps with different brokers can share a state store. Each uses it through a wrapper that keeps some keys apart
-        for its own broker, in a *scope* (`celeriac.adapters.base.scope`). That wrapper overrides this method and
+        for its own broker, in a scope (`celeriac.adapters.base.scope`). That wrapper overrides this method and
         `check_scope`.
         """
         return self
@@ -166,8 +166,7 @@ class AtomicKvStore(KvStore):
     def check_scope(self, broker: Broker | None) -> ScopeCheck:
         """Look for stored schedules and pauses that the app no longer sees. Adapters do not override it.
 
-        They are left behind if the app's broker or state store changes. The call also restores the broker's *markers*,
-        which are the tokens in the broker by which the state store recognizes it.
+        They are left behind if the app's broker or state store changes. The call also restores the broker's markers.
 
         Args:
             broker: The app's open broker. With None, it is opened for this call.

@@ -6,7 +6,7 @@ If the broker is in the application's own database, it can share a transaction w
 - A framework such as Django keeps a transaction for each thread, and the broker joins that without being passed it.
   Such a transaction is *implicit* (`ImplicitTransactions`). A change that cannot be part of it, such as a revocation,
   waits for its commit (`PendingChanges`).
-- An *atomic* task runs in a transaction, which commits the task's own writes together with a *completion record* of its
+- An atomic task runs in a transaction, which commits the task's own writes together with a completion record of its
   call (`TaskTransaction`). A later delivery of the same call finds that record, and does not run the task again.
 """
 

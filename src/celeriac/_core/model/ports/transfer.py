@@ -134,7 +134,7 @@ class BrokerTransfer(Transfer):
 
     @abstractmethod
     def level_of(self, priority: Priority) -> int:
-        """Return how urgent a priority is on this broker, as a *level* from 0 (last) to 9. The priority None is 5.
+        """Return how urgent a priority is on this broker, as a level from 0 (last) to 9. The priority None is 5.
 
         Brokers order priority numbers differently, so a migration converts each priority through its level.
         """

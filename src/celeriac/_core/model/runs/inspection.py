@@ -64,8 +64,7 @@ _decode = msgspec.json.Decoder(LogLine).decode
 class LogTail:
     """The last log lines of the job that one slot is running. It takes no lock, because a signal handler may log too.
 
-    A *job* is a message that the node has given to a child. One instance serves all jobs of its slot, one after the
-    other, so its user must set `seq` at the start of each.
+    One instance serves all jobs of its slot, one after the other, so its user must set `seq` at the start of each.
 
     Args:
         lines_max: The number of lines that are kept.

@@ -1,8 +1,8 @@
 """The interface of a task that can be run, and the values that describe how a run has ended.
 
-A *run* is one execution of a task, in a worker or in eager mode. The code that carries it out is below `celeriac.app`
-in the import order, and cannot import `Task`. It uses the protocols `Runnable` and `RunnableInternals` instead, which
-`Task` and its attribute `_celeriac` implement.
+The code that carries out a run, in a worker or in eager mode, is below `celeriac.app` in the import order, and cannot
+import `Task`. It uses the protocols `Runnable` and `RunnableInternals` instead, which `Task` and its attribute
+`_celeriac` implement.
 
 The end of a run is described in two stages. An `Outcome` holds the Python objects that the task's body has returned or
 raised, and stays in the process that ran it. In a worker, the child then encodes it as a `JobResult`, whose contents it

@@ -5,4 +5,15 @@
 
 The others describe what is stored: kept failures in `failures.py`, large bodies in `blobs.py`, and the keys of the
 state store in `state_keys.py`. `best_effort.py` marks the writes that may fail.
+
+Terms
+-----
+
+- As in AMQP, a message is published to an *exchange* with a *routing key*, and a *binding* tells the exchange which of
+  its messages to copy to a queue.
+- A *family* consists of all keys of the state store with one prefix. Keys are *lasting* if nobody would write them
+  again if they were lost.
+- Apps with different brokers can share a state store. The *identity* of a broker is the name by which the store knows
+  it, and its *scope* has the keys that are kept apart for it.
+- A *marker* is a value in a broker by which the state store recognizes that broker.
 """

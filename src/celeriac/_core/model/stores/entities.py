@@ -1,8 +1,5 @@
 """Queues, exchanges and bindings that an app declares, and the defaults for undeclared ones.
 
-The terms are AMQP's. A message is published to an *exchange* with a *routing key*, and a *binding* tells the exchange
-which of its messages to copy to a queue.
-
 There are two default exchanges. The server's has an empty name, and delivers to the queue that the routing key names.
 The app's is `Entities.default_exchange`, to which a declared queue is bound if it names no exchange.
 """

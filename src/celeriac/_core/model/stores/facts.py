@@ -1,8 +1,7 @@
 """The capabilities that adapters declare. The conformance suites test each fact, whether it is true or false.
 
 The methods that the facts mention, such as `publish`, `settle` and `depth`, are those of the ports in
-`celeriac._core.model.ports`. A *lease owner* is one open broker object that claims messages, usually that of a worker's
-node.
+`celeriac._core.model.ports`.
 """
 
 from __future__ import annotations

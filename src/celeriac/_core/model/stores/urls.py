@@ -21,7 +21,7 @@ _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*(?:_async)?")  # as in SQLAlchemy'
 _ENTRY = re.compile(
     rf"(?:(?P<scheme>{_SCHEME.pattern})://)?(?:(?P<credentials>[^/?#]*)@)?(?P<hosts>[^/?#]*)(?P<tail>.*)", re.DOTALL
 )
-"""An *entry*: one of the URLs in a text such as ``redis://a;b``. Its `tail` is the path, the query and the fragment."""
+"""One of the URLs in a text such as ``redis://a;b``. Its `tail` is the path, the query and the fragment."""
 _LOCAL_FILE = re.compile(r"(?:sqlite|file|unix|socket|redis\+socket):///", re.IGNORECASE)
 """A URL that is only a path, in which ``;``, ``:`` and ``@`` are ordinary characters."""
 _SECRET_PARAMETER = re.compile(

@@ -1,8 +1,5 @@
 """Workflows as immutable trees of expressions.
 
-A *expression* is a `Leaf`, a `Chain`, a `Group` or a `Chord`, and is unrelated to the expression of a worker. A
-workflow is *frozen* once each of its tasks and groups has been given an id.
-
 A `Signature` wraps one expression. `celeriac._core.wire.signatures` encodes expressions, and
 `celeriac._core.rules.workflow` interprets them.
 """
@@ -94,8 +91,7 @@ _CONFLICTS = {
 def merge_expression_options(options: Mapping[str, Any], later: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return `options` updated with `later`, keeping the expression's group id and stamps.
 
-    *Stamps* are the options that ``stamped_headers`` lists. An earlier option is dropped if it conflicts with a later
-    one, as ``countdown`` does with ``eta``.
+    An earlier option is dropped if it conflicts with a later one, as ``countdown`` does with ``eta``.
     """
     if not later:
         return options

@@ -1,10 +1,10 @@
-"""The ids of the tasks in a workflow, which are all computed from one secret value, the *seed* (ADR 65).
+"""The ids of the tasks in a workflow, which are all computed from one secret value, the seed (ADR 65).
 
 Whoever knows an id can read that result, so it must not be possible to compute one id from another without the seed.
 
 An id is a version 8 UUID, ``TTTTTTTT-TBBB-8BBP-PPPP-SSSSSSSSSSSS``. The time ``T`` and the arbitrary digits ``B`` are
-its *block*, which all ids of a sequence share. ``P`` is its position in the block, and ``S`` is a hash of both and of
-the seed. For example, ``2da4ac68-ee0b-8d00-8002-0a6a8093eb16`` is at position 2 of the block ``2da4ac68-ee0b-8d0``.
+its block. ``P`` is its position in the block, and ``S`` is a hash of both and of the seed. For example,
+``2da4ac68-ee0b-8d00-8002-0a6a8093eb16`` is at position 2 of the block ``2da4ac68-ee0b-8d0``.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class DerivedIds:
     """The number of ids generated so far."""
     _block = ""
     _prefix = ""
-    """What the ids of the current *row* begin with. A row is the `_ROW_SIZE` consecutive ids that share one hash."""
+    """What the ids of the current row begin with. A row is the `_ROW_SIZE` consecutive ids that share one hash."""
     _hashes = ""
     """The ``S`` of all ids of that row, one after the other."""
     seed = ""

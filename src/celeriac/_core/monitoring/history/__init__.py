@@ -6,6 +6,15 @@ and state. It is kept in a store with sorted keys (ADR 23).
 Read `layout.py` first, which describes those keys. `worker/observers/history.py` records the runs of a worker,
 `writer.py` stores them, and `search.py` reads them for `app.history`. `workflows.py` keeps the index of open and failed
 workflows in the same store (ADR 46).
+
+Terms
+-----
+
+- A *segment* holds runs of one worker that have the same task name, state and queue, and that ended at about the same
+  time.
+- A *term* is a key prefix that names one list of segments, such as that of all segments of one task.
+- The *end* of a workflow is the task or the *final group* that runs last, whose id the sender gets.
+- The *position* of a task in its workflow says whether the task is the end, is a member of it, or comes before it.
 """
 
 from celeriac._core.monitoring.history.runs import INTERRUPTED, Activity, RunFilter, RunPage, TaskRun, WorkflowStep

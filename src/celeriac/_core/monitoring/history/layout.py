@@ -1,9 +1,8 @@
 """The layout of the task history in a `SortedStore`.
 
-Runs are stored in segments. A segment holds runs of one worker with the same name, state and queue that ended at about
-the same time, so that a busy worker writes a few keys for hundreds of runs. Each key is ``term NUL suffix``. The suffix
-identifies a segment and starts with the time of its last run, so each term lists its segments in the order of time.
-A *term* is thus the name of one list, such as that of all segments of one task. These are the terms:
+Runs are stored in segments, so that a busy worker writes a few keys for hundreds of runs. Each key is
+``term NUL suffix``. The suffix identifies a segment and starts with the time of its last run, so each term lists its
+segments in the order of time. These are the terms:
 
 - `ALL` lists every segment. Its value is a `SegmentHead`.
 - `DATA` has the compressed runs.

@@ -1,8 +1,7 @@
 """Reading of the task history: `app.history`.
 
-Runs are stored in *segments*. A segment holds runs of one worker that have the same task name, state and queue, and
-that ended within `SEGMENT_SPAN_S`. Each segment is listed under several *terms*, which are key prefixes such as the one
-for its task name, and each term lists its segments by the time of their last run (`layout.py`).
+The runs of one segment have ended within `SEGMENT_SPAN_S` of each other. Each segment is listed under several terms,
+such as the one for its task name, and each term lists its segments by the time of their last run (`layout.py`).
 """
 
 from __future__ import annotations

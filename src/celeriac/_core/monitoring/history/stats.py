@@ -2,8 +2,8 @@
 
 Time is divided into intervals of each length in `INTERVALS_KEPT`. An interval has up to three kinds of `SummaryTable`,
 each under a key of its own. One has the runs of all tasks, with a row for each task. One has the *discarded* calls,
-which have ended without a run. And a task with `stats_by` has a table with a row for each *value* of that argument,
-such as each tenant.
+which have ended without a run. And a task with `stats_by` has a table with a row for each value of that argument, such
+as each tenant.
 """
 
 from __future__ import annotations

@@ -1,12 +1,10 @@
 """The tasks that a message names as following its own, and its position in its workflow.
 
-A workflow has no record of its own, so both are read from the signatures and the ids in a message. A workflow is known
-by its *end*: the task or the group that runs last, whose id the sender gets. A task's *position* (`WorkflowPosition`)
-names that end, and says whether the task is the end, is a member of it, or comes before it.
+A workflow has no record of its own, so both are read from the signatures and the ids in a message. A task's
+`WorkflowPosition` names the workflow's end.
 
-The ids that Celeriac generates for a workflow are *sequential*, or *derived*. They share a prefix, their *block*, and
-sort by their *position* in it. The id of a group follows those of its members, and the id of a chord's body follows
-that of its header group. The ids are computed from a secret *seed* (`celeriac._core.model.workflows.derived_ids`).
+Among derived ids, the id of a group follows those of its members, and the id of a chord's body follows that of its
+header group (`celeriac._core.model.workflows.derived_ids`).
 """
 
 from __future__ import annotations
@@ -76,7 +74,7 @@ def workflow_position_of(
 
     Args:
         head: The head of the task's message.
-        request: The decoded message, or None if it cannot be decoded. Then only sequential ids identify the workflow.
+        request: The decoded message, or None if it cannot be decoded. Then only derived ids identify the workflow.
         sent: The messages that its run has sent.
     """
     if head.task == NOTIFY_TASK:
@@ -103,7 +101,7 @@ class KnownPositions:
 
     def __init__(self) -> None:
         self._positions: dict[str, WorkflowPosition] = {}
-        """By the group id for the header tasks of a chord, and by the block of sequential ids for a chain."""
+        """By the group id for the header tasks of a chord, and by the block of derived ids for a chain."""
 
     def add(self, head: Head, request: RequestFields, position: WorkflowPosition) -> None:
         """Remember the position that a message has given."""
@@ -171,7 +169,7 @@ def _total(request: RequestFields) -> int | None:
 def _final_group(options: Mapping[str, Any]) -> str | None:
     """Return the id of the group that a task is a member of, or None.
 
-    The body of a chord also carries the group id of its header, but is no member. It is recognized by its sequential
+    The body of a chord also carries the group id of its header, but is no member. It is recognized by its derived
     id, which comes after that of the group.
     """
     task_id = str(options.get("task_id"))

@@ -3,9 +3,8 @@
 Workers append a `StepEvent` for each run of a workflow. One process at a time merges the events into one
 `WorkflowRecord` for each workflow, and deletes them in the same transaction. Events may be merged in any order.
 
-A workflow is known by its *end*: the task or the *final group* that runs last. A *step* is any of its tasks. The ids
-that Celeriac generates for a workflow are *sequential*: they share a prefix, their *block*, have consecutive positions
-in it, and are computed from a secret *seed* (`celeriac._core.model.workflows.derived_ids`).
+A workflow is known by its end, and each of its tasks counts as a step. Its derived ids have consecutive positions in
+their block (`celeriac._core.model.workflows.derived_ids`).
 
 The index has these keys in the sorted store:
 
@@ -158,7 +157,7 @@ class WorkflowRecord(Struct, array_like=True):
     def total(self) -> int | None:
         """The number of tasks, or None if it is not known.
 
-        If no message has given it, it follows from the position of `end_id`, because each task takes one sequential id.
+        If no message has given it, it follows from the position of `end_id`, because each task takes one derived id.
         Each group takes one too, so the groups are subtracted.
         """
         total = self.known_total
@@ -260,7 +259,7 @@ def encode_events(events: Sequence[StepEvent]) -> dict[bytes, bytes]:
 def _key(end_id: str) -> bytes:
     r"""Return the key of a workflow's record, such as ``b"w\x00order-7"``.
 
-    All sequential ids of one workflow give the same.
+    All derived ids of one workflow give the same.
     """
     return b"w\0" + block_of(end_id).encode("utf-8", "replace")[:_KEY_BYTES_MAX]
 
@@ -294,7 +293,7 @@ class WorkflowIndex:
         self._kv = counters
 
     def get(self, task_id: str) -> WorkflowRecord | None:
-        """Return the record of the workflow that ends with this id or, if it is sequential, contains it."""
+        """Return the record of the workflow that ends with this id or, if it is derived, contains it."""
         return self._read([_key(task_id)])[0]
 
     def get_many(self, task_ids: Sequence[str]) -> list[WorkflowRecord | None]:

@@ -1,7 +1,7 @@
 """Writing of the task history, and deletion of what is too old or too much.
 
-Runs are written and deleted in *segments*. A segment holds runs with the same task name, state and queue that ended at
-about the same time. *Activity* is the number of runs in each interval of time. `layout.py` has the keys of both.
+Runs are written and deleted in whole segments. *Activity* is the number of runs in each interval of time. `layout.py`
+has the keys of both.
 """
 
 from __future__ import annotations

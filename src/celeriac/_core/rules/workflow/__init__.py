@@ -7,10 +7,13 @@ Read `advance.py` first, which gives the next step of a chain and the callbacks 
 same for a chord whose header has finished. On the sender's side, `build.py` combines signatures, and `start.py` finds
 the first calls to send.
 
+A *start action* is what the sender has to do to start a frozen expression: a `SendCall` for each task that can run at
+once, and a `BeginChord` for each chord that has to be registered in the result backend first.
+
 The ids of a workflow
 ---------------------
 
 The sender needs the results of all steps in advance, so `start.py` assigns every id before anything is sent. Whoever
-knows an id can read that result, so one id must not reveal another. `_core/model/workflows/derived_ids.py` therefore derives them
-from a seed, which cannot be computed from the ids (ADR 65).
+knows an id can read that result, so one id must not reveal another. `_core/model/workflows/derived_ids.py` therefore
+derives them from a seed, which cannot be computed from the ids (ADR 65).
 """

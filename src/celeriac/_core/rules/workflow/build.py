@@ -1,7 +1,6 @@
 """Construction of workflows. Every function returns a new expression and leaves its arguments unchanged.
 
-A *expression* is a task (`Leaf`), a chain, a group or a chord. A chord is a group, its *header*, followed by a *body*
-that receives the list of the group's results. The functions here follow three rules:
+They follow three rules:
 
 - A step after a group has to wait for all its members, so the two become a chord.
 - Within a chain, a group of one is usually replaced by its member. The next step then receives that member's result,

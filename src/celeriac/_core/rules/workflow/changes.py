@@ -10,8 +10,8 @@ giving it an id. The change is therefore applied as a *three-way merge* (`_chang
 signature's old and new form is repeated in the workflow's copy, and the rest of that copy stays.
 `celeriac.canvas.sources` notices the changes.
 
-Building a workflow and *freezing* it, which assigns its ids, change its shape, but never the order of its tasks. So a
-task is found by its position in `tasks_of`.
+Building a workflow and freezing it change its shape, but never the order of its tasks. So a task is found by its
+position in `tasks_of`.
 """
 
 from __future__ import annotations

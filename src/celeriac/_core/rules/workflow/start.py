@@ -1,12 +1,11 @@
 """Starting a workflow: assign all ids, so that results are known in advance, and find the first calls to send.
 
-A workflow is a tree of *expressions*: tasks (`Leaf`), chains, groups and chords. `freeze` gives each task and group its
-id, after which the expression is *frozen*. `starts` then yields the actions that start it. Only the first tasks are
-sent, and each of their messages carries the later steps.
+`freeze` gives each task and group its id, and `starts` then yields the start actions. Only the first tasks are sent,
+and each of their messages carries the later steps.
 
-The body of a chord starts when the chord store has counted all *parts* of its header. A member of the header that is
-one task is one part. For a chain the part is its last step, and for a nested chord its body. If a member ends in a
-group, each member of that group is counted. A *position* is a mapping of the options that put a task into a group or a
+The body of a chord starts when the chord store has counted all chord parts. A member of the header that is one task is
+one part. For a chain the part is its last step, and for a nested chord its body. If a member ends in a group, each
+member of that group is counted. The argument `position` is a mapping of the options that put a task into a group or a
 chord: ``group_id``, ``group_index`` and ``chord``, which holds the body.
 """
 

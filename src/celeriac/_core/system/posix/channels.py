@@ -4,8 +4,8 @@ A message is a length of 4 bytes and a body. It can pass open sockets and files 
 
 A sender usually closes its own descriptor of a socket that it has passed on. Until the message is read, only the
 message then refers to that socket, and macOS may shut such a socket down. On macOS, the sender therefore keeps a copy
-open until the message has arrived. To learn when that is, it also passes a *receipt*: the writing end of a pipe. The
-receipt is closed when the message is read or discarded, and a thread of the sender sees that at the reading end.
+open until the message has arrived. To learn when that is, it also passes a *pipe receipt*: the writing end of a pipe.
+The receipt is closed when the message is read or discarded, and a thread of the sender sees that at the reading end.
 """
 
 from __future__ import annotations

@@ -5,9 +5,8 @@
 | `anonymous_file` | memfd | a temporary file without a name |
 | `lock_range` | an open file description (OFD) lock on the range | `flock` on one file for each unit of the range |
 
-A range is counted in *units*, which are blocks of a size that the caller chooses. The lock file of unit 3 is
-``PATH.3``. Ordinary POSIX range locks are not used, because a process loses them when it closes any descriptor of the
-file.
+The lock file of unit 3 is ``PATH.3``. Ordinary POSIX range locks are not used, because a process loses them when it
+closes any descriptor of the file.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Notifications and datagrams between the processes of one user, on POSIX systems.
 
-A *notification* wakes a process that waits, for example for a new message in a SQLite queue, and carries no data. It is
-sent to a *channel*, which is a FIFO in a private directory. A `Notifier` writes one byte to the FIFO, and a
-`ChannelListener` waits for it.
+A notification wakes a process that waits, for example for a new message in a SQLite queue. Its channel is a FIFO in a
+private directory. A `Notifier` writes one byte to the FIFO, and a `ChannelListener` waits for it.
 
-A *datagram* carries data, and travels over a Unix socket that is bound to a path. Either kind may get lost.
+A datagram travels over a Unix socket that is bound to a path. Either kind may get lost.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 Locks are mandatory on Windows: other processes can neither read nor write a locked range. Our locks are only meant to
 exclude other locks, so they are placed on bytes far beyond the end of the file, where there is no data. One such byte
-stands for the whole file. Each byte after it stands for one *unit*: a block of the file, of a size that the caller of
-`lock_range` chooses.
+stands for the whole file. Each byte after it stands for one lock unit.
 
 The Windows API is called directly, because `msvcrt.locking` has no shared locks, and depends on the file position.
 """

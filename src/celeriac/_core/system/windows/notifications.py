@@ -1,8 +1,7 @@
 """Notifications and datagrams between the processes of one user, on Windows.
 
-A *notification* carries no data, and wakes all processes that listen on a *channel*. A *datagram* carries data. Callers
-address both by a path, because POSIX systems use FIFOs and Unix sockets for them. Here they travel over UDP on the
-loopback interface, so a sender has to find the ports that belong to a path.
+Callers address channels and datagram sockets by a path, because POSIX systems use FIFOs and Unix sockets for them. Here
+they travel over UDP on the loopback interface, so a sender has to find the ports that belong to a path.
 
 A receiver therefore announces its port with an empty file ``PORT@NAME`` beside the path ``NAME``. Windows deletes that
 file when the receiver closes it or dies.

@@ -1,8 +1,8 @@
 """Starting, ending and reaping processes on Windows, with the same functions as on POSIX.
 
-A *job* here is a job object of Windows: a set of processes that can be ended together. It replaces the process group of
-POSIX. `spawn` puts each new process into two jobs. One is its own, and also gets the programs that it starts. The other
-holds all spawned processes. Windows ends those when the last handle of that job is closed, and only this process has a
+A *job object* is a set of processes that can be ended together. It replaces the process group of POSIX. `spawn` puts
+each new process into two of them. One is its own, and also gets the programs that it starts. The other holds all
+spawned processes. Windows ends those when the last handle of that job object is closed, and only this process has a
 handle, so they die with it.
 
 A *wait status* is the raw exit code of a process. The functions that have no meaning on Windows do nothing.

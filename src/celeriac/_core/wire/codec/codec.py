@@ -1,11 +1,10 @@
 """The codec of an annotation. A value that fits the annotation arrives as that type, or its sender gets an error.
 
-A serializer such as JSON knows only a few types, the *plain data*. A codec *dumps* a value to plain data for the
-sender, and *loads* it for the reader. Classes come only from the annotation; the data names none. The work is done by a
-`Form`, which is a tree with the conversion rules for each part of the annotation.
+Classes come only from the annotation; the data names none. The work is done by a `Form`, which is a tree with the
+conversion rules for each part of the annotation.
 
-A *model* is a dataclass, an attrs class, a msgspec struct or a pydantic model. The argument `transmit` is a function
-that serializes and deserializes data, with which a dump tests what the reader would get.
+The argument `transmit` is a function that serializes and deserializes data, with which a dump tests what the reader
+would get.
 """
 
 from __future__ import annotations
@@ -120,7 +119,7 @@ def _cached_codec(annotation: Any, _text: str) -> Codec:
 def mark_models(value: Any, _transmit: Transmit) -> Any:
     """Dump the models in a value without a codec, for a sender that leaves the annotation to the reader.
 
-    The data of each pydantic model gets a *mark*: an extra key that lists its unset fields. Nothing is refused.
+    The data of each pydantic model gets an unset mark. Nothing is refused.
     """
     try:
         return marked_value(value) if holds_model(value) and not has_own_encoding(value) else value

@@ -1,11 +1,9 @@
 """The rules by which each kind of type is converted to plain data and back.
 
-*Plain data* is what a serializer such as JSON can carry. A *form* is an object that converts the values of one type: it
-*dumps* a value to plain data for the sender, and *loads* the value from that data for the reader. `form_of` reads an
-annotation once, into a tree of forms. For ``list[Path]``, that is an `_Array` with the form of `Path` for its items.
+A *form* is an object that dumps and loads the values of one type. `form_of` reads an annotation once, into a tree of
+forms. For ``list[Path]``, that is an `_Array` with the form of `Path` for its items.
 
-A *model* is a dataclass, an attrs class, a msgspec struct or a pydantic model. msgspec or pydantic converts it as a
-whole.
+msgspec or pydantic converts a model as a whole.
 
 The data names no class, so the reader might load another value than was sent. Where that is possible, `dump` makes a
 trial: it passes the data through `transmit`, which serializes and deserializes it, loads the outcome, and compares. The

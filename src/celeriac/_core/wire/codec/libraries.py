@@ -1,10 +1,9 @@
 """The converters of msgspec and pydantic, which build whole models from deserialized data.
 
-A *model* is a dataclass, an attrs class, a msgspec struct or a pydantic model. pydantic converts an annotation that
-names one of its own models, and msgspec converts the others.
+pydantic converts an annotation that names one of its own models, and msgspec converts the others.
 
 msgspec rejects a dataclass if the annotation of one field cannot be resolved, as with a name that is imported only
-under ``TYPE_CHECKING``. Such a dataclass is replaced in the annotation by a *stand-in*: an empty class that msgspec
+under ``TYPE_CHECKING``. Such a dataclass is replaced in the annotation by a substitute, an empty class that msgspec
 does not know. For an unknown class msgspec calls the hook `_build`, which then builds the real dataclass.
 """
 
@@ -36,7 +35,7 @@ def model_converter(annotation: Any) -> Converter | None:
     """Return the converter for an annotation that names models, or None if their library rejects it."""
     if any(map(is_pydantic, models_in(annotation))):
         return pydantic_converter(annotation)
-    return msgspec_converter(_with_stand_ins(annotation))
+    return msgspec_converter(_with_substitutes(annotation))
 
 
 def is_ambiguous(annotation: Any) -> bool:
@@ -87,8 +86,8 @@ def _type_error(annotation: Any) -> Exception | None:
     return None
 
 
-class _StandIn(type):
-    """The metaclass of stand-ins. `original` is the replaced dataclass, whose instances pass for the stand-in's."""
+class _Substitute(type):
+    """The metaclass of substitutes. `original` is the replaced dataclass, whose instances pass for the substitute's."""
 
     original: Any
 
@@ -97,24 +96,24 @@ class _StandIn(type):
 
 
 @cache
-def _stand_in(cls: type) -> type:
-    return _StandIn(cls.__name__, (), {"original": cls})
+def _substitute(cls: type) -> type:
+    return _Substitute(cls.__name__, (), {"original": cls})
 
 
-def _with_stand_ins(annotation: Any) -> Any:
-    """Return the annotation with a `_StandIn` for each dataclass that needs one."""
+def _with_substitutes(annotation: Any) -> Any:
+    """Return the annotation with a `_Substitute` for each dataclass that needs one."""
     if not models_in(annotation):
         return annotation
     annotation = unwrapped(annotation)
-    # None means that msgspec accepts the annotation, and TypeError that it rejects it for a reason that no stand-in
+    # None means that msgspec accepts the annotation, and TypeError that it rejects it for a reason that no substitute
     # removes. A name that cannot be resolved gives another error, such as NameError.
     if isinstance(_type_error(annotation), (TypeError, type(None))):
         return annotation
     origin: Any = typing.get_origin(annotation)
     if is_model(origin or annotation):
-        return _stand_in(origin or annotation) if dataclasses.is_dataclass(origin or annotation) else annotation
+        return _substitute(origin or annotation) if dataclasses.is_dataclass(origin or annotation) else annotation
     generic: Any = typing.Union if origin is types.UnionType else origin
-    return annotation if generic is None else generic[tuple(map(_with_stand_ins, typing.get_args(annotation)))]
+    return annotation if generic is None else generic[tuple(map(_with_substitutes, typing.get_args(annotation)))]
 
 
 @cache
@@ -124,7 +123,7 @@ def _resolved_copy(cls: Any) -> type:
     fields: list[Any] = [
         (
             one.name,
-            _with_stand_ins(hints.get(one.name, Any)),
+            _with_substitutes(hints.get(one.name, Any)),
             dataclasses.field(default=one.default, default_factory=one.default_factory),
         )
         for one in dataclasses.fields(cls)
@@ -135,12 +134,12 @@ def _resolved_copy(cls: Any) -> type:
 def _build(wanted: Any, data: Any) -> Any:
     """Build an instance of a class that msgspec does not know. This is its ``dec_hook``.
 
-    For a stand-in, the data is converted to the `_resolved_copy`, whose fields are then moved to an instance of the
+    For a substitute, the data is converted to the `_resolved_copy`, whose fields are then moved to an instance of the
     real dataclass. As msgspec does for any dataclass, this calls ``__post_init__`` but not ``__init__``.
     """
     if is_pydantic(wanted):
         return pydantic_from_plain(wanted.__pydantic_validator__, data)
-    if not isinstance(wanted, _StandIn):
+    if not isinstance(wanted, _Substitute):
         return _build_standard(wanted, data)
 
     cls = wanted.original

@@ -1,11 +1,11 @@
 """The ``encrypted`` serializer: JSON in a Fernet token.
 
 The registry of serializers belongs to the process, but keys belong to an app. The serializer that is registered as
-``encrypted`` therefore has no keys (`WITHOUT_KEYS`). Each app's list of keys is a *key ring*, and has a serializer of
-its own in `KEY_RINGS`, under a name such as ``encrypted:3f9a1c0b7d2e4a65``.
+``encrypted`` therefore has no keys (`WITHOUT_KEYS`). Each key ring has a serializer of its own in `KEY_RINGS`, under a
+name such as ``encrypted:3f9a1c0b7d2e4a65``.
 
-Code that decodes is given an *accept list*: the names of the serializers that the app may read. The app adds the name
-of its key ring to that list, and `key_ring_in` finds the keys by it. Such names never leave the worker's processes.
+Code that decodes is given an accept list. The app adds the name of its key ring to that list, and `key_ring_in` finds
+the keys by it. Such names never leave the worker's processes.
 """
 
 from __future__ import annotations

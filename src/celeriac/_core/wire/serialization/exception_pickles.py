@@ -4,9 +4,8 @@ Celeriac's exceptions are written under names that a reader with only Celery ins
 are read as Celeriac's, whether or not Celery is installed.
 
 Unpickling an exception calls its class with its ``args``, which may give another text or lose attributes. In that case
-the pickle *carries* a *record* in an extra attribute: a dict that describes the original error, and from which
-`celeriac._core.wire.exceptions` corrects the copy. Where the real class cannot show the error, that module uses a
-*stand-in*, a new class with the same name. An instance of a stand-in remembers what it was made from, its *origin*.
+the pickle *carries* an error record in an extra attribute, from which `celeriac._core.wire.exceptions` corrects the
+copy. Where the real class cannot show the error, that module uses a stand-in.
 """
 
 from __future__ import annotations

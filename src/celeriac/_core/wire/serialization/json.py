@@ -1,12 +1,12 @@
 """Celery's JSON format with typed values.
 
 A mapping with exactly the keys ``__type__`` and ``__value__`` represents a type that JSON lacks: dates, times,
-decimals, UUIDs and bytes. For example, ``Decimal("1.5")`` is written as ``{"__type__": "decimal", "__value__": "1.5"}``.
-Tuples become arrays; ``NaN`` and ``Infinity`` are written unquoted.
+decimals, UUIDs and bytes. For example, ``Decimal("1.5")`` is written as
+``{"__type__": "decimal", "__value__": "1.5"}``. Tuples become arrays; ``NaN`` and ``Infinity`` are written unquoted.
 
-Such a mapping is a *typed mapping*, and the name of its type, here ``decimal``, is its *marker*. The *standard encoder*
-is that of Python's `json` module, which writes the same bytes as Celery. msgspec is faster, and is used where it is
-known to give an equivalent result.
+Such a mapping is a *typed mapping*, and the name of its type, here ``decimal``, is its *type marker*. The *standard
+encoder* is that of Python's `json` module, which writes the same bytes as Celery. msgspec is faster, and is used where
+it is known to give an equivalent result.
 """
 
 from __future__ import annotations

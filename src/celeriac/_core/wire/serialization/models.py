@@ -1,9 +1,7 @@
 """Conversion of dataclasses, attrs classes, msgspec structs and pydantic models to plain data for messages.
 
-All four kinds of class are called *models* here. A *dump* is the plain data that pydantic makes of one of its models.
-
-A pydantic model knows which of its fields were never set, and so have their defaults. Its data carries that in a
-*mark*: the list of those fields under the extra key `UNSET_KEY`, as in
+A pydantic model knows which of its fields were never set, and so have their defaults. Its data carries that in its
+unset mark: the list of those fields under the extra key `UNSET_KEY`, as in
 ``{"id": 1, "note": "", "__unset_fields__": ["note"]}``. A model that forbids or keeps extra keys cannot have a mark. It
 can only leave the unset fields out.
 """
@@ -333,8 +331,8 @@ def _fields(model: Any) -> dict[str, Any]:
 def difference(sent: Any, received: Any, path: str) -> str | None:
     """Describe the first place where `received` differs from `sent`, without showing values.
 
-    Models are compared by class and field, whatever their ``__eq__`` does. Plain data may have become a model, and lists
-    and tuples count as the same.
+    Models are compared by class and field, whatever their ``__eq__`` does. Plain data may have become a model, and
+    lists and tuples count as the same.
 
     Args:
         sent: The caller's value.

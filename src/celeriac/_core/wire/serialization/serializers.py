@@ -1,9 +1,7 @@
 """The built-in serializers, and decoding of message bodies subject to an accept list.
 
-An *accept list* has the names or content types of the serializers that an app may read, as in ``accept_content``. It
-may also have the name of a *key ring*, which is the app's list of encryption keys. The registry belongs to the whole
-process, so its ``encrypted`` serializer, `WITHOUT_KEYS`, has no keys, and is replaced with the key ring that the accept
-list names.
+An accept list may also have the name of a key ring. The registry belongs to the whole process, so its ``encrypted``
+serializer, `WITHOUT_KEYS`, has no keys, and is replaced with the key ring that the accept list names.
 """
 
 from __future__ import annotations
