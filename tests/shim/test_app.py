@@ -213,10 +213,10 @@ CONNECTION = """
         fair.delay("a"), fair.delay("b")
         with app.connection() as connection:
             assert connection.default_channel.queue_declare(queue="laned", passive=True).message_count == 2
-            from celeriac._core.model.message import Release, Settlement
+            from celeriac._core.model.message import Requeue, Settlement
             app.send_task("x", queue="due")
             (delivery,) = connection.broker.take(["due"], 1, 0)
-            connection.broker.settle([Settlement(delivery.receipt, Release(1e-6))])
+            connection.broker.settle([Settlement(delivery.receipt, Requeue(1e-6))])
             assert connection.default_channel.queue_declare(queue="due", passive=True).message_count == 1
             assert connection.default_channel.queue_purge("laned") == 2
             assert connection.broker.admin.depth(["laned"])[0].ready == 0
