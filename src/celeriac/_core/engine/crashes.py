@@ -1,14 +1,13 @@
 """Handling of a child's death: crashed jobs, unstarted jobs and the replacement child.
 
-A *job* is a message that the node has claimed. The jobs that the dead child had not started wait for another child. A
-job that was running has *crashed*. Its message normally returns to the broker with one more crash counted, and becomes
-a dead letter at the crash limit. `_crash` has the exceptions.
+The jobs that the dead child had not started wait for another child. A job that was running has *crashed*. Its message
+normally returns to the broker with one more crash counted, and becomes a dead letter at the crash limit. `_crash` has
+the exceptions.
 
-If a crashed task is to fail, the engine queues its *failure path*: a further job, in which a child calls the task's
-hooks and records the failure without running the body. A child can die in a failure path too.
+If a crashed task is to fail, the engine queues its failure path. A child can die in that too.
 
-A pool is *shared* if one of its children runs several jobs at once. It is then unknown which job has caused a crash, so
-on its last attempt a job is a *suspect*, and runs alone in a child of its own.
+If a child runs several jobs at once (`PoolState.shared`), it is unknown which job has caused a crash. On its last
+attempt, such a job is therefore isolated.
 """
 
 from __future__ import annotations
@@ -95,7 +94,7 @@ def _replace_child(
 
 
 def _sort_out(child: ChildState, event: ChildDied, out: EngineOutput) -> tuple[list[InFlightJob], list[InFlightJob]]:
-    """Return the crashed and the unstarted jobs of a dead child. Other jobs are dropped or released here."""
+    """Return the crashed and the unstarted jobs of a dead child. Other jobs are dropped or requeued here."""
     running = set(event.running)
     unstarted: list[InFlightJob] = []
     crashed: list[InFlightJob] = []
@@ -170,7 +169,8 @@ def _crash(
     is_last_attempt_in_shared_pool = pool.shared and state.is_last_attempt(job)
     if is_last_attempt_in_shared_pool and not state.needs_isolation(job, pool):
         # One more crash would bury the job, but it shared its process, so a neighbour may be to blame. No crash is
-        # counted. The cause in its history makes `needs_isolation` true at the next delivery, so that it then runs alone.
+        # counted. The cause in its history makes `needs_isolation` true at the next delivery, so that it then runs
+        # alone.
         out.items.append(SettleItem(job.receipt, Requeue(cause=Cause.PROCESS_DIED), head=job.head))
         return "requeued without counting an attempt"
 

@@ -1,12 +1,11 @@
 """The decision of whether to claim more messages from the broker, and how many.
 
-`handle_events` calls `request_messages` after it has assigned the waiting jobs to children. The node should claim enough
-messages to keep its children busy, but no more, because other workers cannot run a message that this node holds.
+`handle_events` calls `request_messages` after it has assigned the waiting jobs to children. The node should claim
+enough messages to keep its children busy, but no more, because other workers cannot run a message that this node holds.
 
-Each child may hold a number of jobs that is called its *depth* (`celeriac._core.engine.prefetch`). The *capacity* of a
-pool is the number of jobs that would bring all its children to their depth, less the jobs that already wait in the
-node. A request asks for the capacity of all pools that are in use (`celeriac._core.engine.pool_use`).
-The engine does not make one as soon as a single job fits,
+The *capacity* of a pool is the number of jobs that would bring all its children to their depth
+(`celeriac._core.engine.prefetch`), less the jobs that already wait in the node. A request asks for the capacity of all
+pools that are in use (`celeriac._core.engine.pool_use`). The engine does not make one as soon as a single job fits,
 because larger batches cost fewer requests. It waits until a slot is idle, or until a child holds less than half of its
 depth or too few jobs to stay busy while a distant broker answers.
 
@@ -18,8 +17,8 @@ Two cases reduce the request:
 - An at-most-once job is acknowledged before it starts, so it must wait for an idle slot and cannot be queued in a
   child. The larger the share of such jobs among recent messages, the fewer messages are requested.
 - In a worker with several pools, a claim may return messages for a pool that is full. If the broker allows it, the node
-  *searches*: it sets those messages aside and claims the ones behind them (`celeriac._core.engine.deferral`). Otherwise
-  it stops claiming from that queue for a while (`celeriac._core.engine.blocked_queues`).
+  searches past those messages (`celeriac._core.engine.search`). Otherwise it stops claiming from that queue for a while
+  (`celeriac._core.engine.blocked_queues`).
 """
 
 from __future__ import annotations
@@ -29,16 +28,16 @@ from math import inf
 from msgspec import Struct
 
 from celeriac._core.engine.blocked_queues import block_last_queue, request_size, update_blocks
-from celeriac._core.engine.deferral import can_take_messages, expected_capacity, limit_request, postpone_search
 from celeriac._core.engine.effects import RequestMessages
 from celeriac._core.engine.events import Now
 from celeriac._core.engine.prefetch import prefetch_count
+from celeriac._core.engine.search import can_take_messages, expected_capacity, limit_request, postpone_search
 from celeriac._core.engine.state import EngineOutput, EngineState, PoolState
 
 _LIMITED_PER_SLOT = 3
 """The depth for each slot while jobs with a rate limit or a concurrency limit wait for an idle slot.
 
-It is small because every step scans those jobs. `PoolState.limited_reserve` is added, for the limited jobs that will
+It is small because every pass scans those jobs. `PoolState.limited_reserve` is added, for the limited jobs that will
 probably get their permits in advance and can then be prefetched.
 """
 
@@ -51,10 +50,7 @@ class _Room(Struct, frozen=True, gc=False):
     idle_slots: int
     """The number of additional jobs that fit in idle slots."""
     needs_refill: bool
-    """Whether a claim is due: a slot is idle, or a child holds less than half of its depth or less than its lead.
-
-    The *lead* is the number of queued jobs that keep a child's slots busy while a distant broker answers.
-    """
+    """Whether a claim is due: a slot is idle, or a child holds less than half of its depth or less than its lead."""
 
 
 def request_messages(state: EngineState, now: Now, out: EngineOutput) -> None:
@@ -70,7 +66,7 @@ def request_messages(state: EngineState, now: Now, out: EngineOutput) -> None:
     # These three matter only if the queues mix the tasks of several pools.
     surplus_jobs = 0
     least_capacity = state.policy.batch_max
-    least_refill = inf  # among the pools that are full now, the least capacity at the previous step
+    least_refill = inf  # among the pools that are full now, the least capacity at the previous pass
 
     pools = state.pools_in_use if state.phase == "serving" else ()
     for pool in pools:
@@ -90,12 +86,12 @@ def request_messages(state: EngineState, now: Now, out: EngineOutput) -> None:
     wanted_count = total_capacity
     state.refill_at = inf
     if len(pools) > 1:
-        # Every full pool had room at the previous step, so it has just taken at least `least_refill` messages.
+        # Every full pool had room at the previous pass, so it has just taken at least `least_refill` messages.
         if 0 < least_refill < inf:
             postpone_search(state, now, least_refill)
         wanted_count = limit_request(state, now, total_capacity, least_capacity, surplus_jobs, has_demand=has_demand)
         # The size of a search is bounded by a budget that refills continuously. With all idle slots counted, the open
-        # request would be too small for them, and would be replaced by a slightly larger one at every step.
+        # request would be too small for them, and would be replaced by a slightly larger one at every pass.
         idle_slots //= 2
 
     # The messages of paused tasks take no slot, so the request grows by as many as the last claim had.
@@ -110,8 +106,8 @@ def request_messages(state: EngineState, now: Now, out: EngineOutput) -> None:
 def _request_without_search(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Request messages for several pools, as `celeriac._core.engine.blocked_queues` describes.
 
-    A *dormant* pool starts its children only when its first task arrives. For its sake, the node asks for a message
-    even if all other pools are full, but for a while not from the queue that has filled them.
+    For the sake of a dormant pool, the node asks for a message even if all other pools are full, but for a while not
+    from the queue that has filled them.
     """
     rooms: list[_Room] = []
     has_unused_pool = False

@@ -1,23 +1,22 @@
 """The rules and constants with which result stores count the tasks of a chord.
 
-A chord is a group of tasks, the *header*, followed by one task, the *body*, which receives their results. Whenever a
-header task ends, the worker adds its result to the backend's `ChordStore`. The store compares the number of results
-with the *size* of the chord, which is the number of results that it waits for. The task that adds the last result
-*completes* the chord: its worker gets all results and sends the body, or fails the body if a header task has failed.
-The chord modules of the SQLite, SQL and Redis adapters do this counting, and take their common decisions from here.
-`celeriac.adapters.base.kv_chords` uses only the order and the lifetime of results.
+Whenever a header task of a chord ends, the worker adds its result to the backend's `ChordStore`. The store compares the
+number of results with the size of the chord. The task that adds the last result completes the chord: its worker gets
+all results and sends the body, or fails the body if a header task has failed. The chord modules of the SQLite, SQL and
+Redis adapters do this counting, and take their common decisions from here. `celeriac.adapters.base.kv_chords` uses only
+the order and the lifetime of results.
 
 A header task that has failed can be retried later, for `HeaderResult.keep_s` seconds. Its chord must then be able to
-complete a second time, so the store keeps the chord and its results. Such a chord is *held*: the store increases its
-size by one, as if a task had been added that never ends. Celery's workers, which know nothing of holds, therefore go on
+complete a second time, so the store keeps the chord and its results. The store increases the size of such a resumable
+chord by one, as if a task had been added that never ends. Celery's workers, which know nothing of this, therefore go on
 counting in the chord, and none of them completes it. Retrying a task withdraws its failure from the count. When the
-last failure has been withdrawn, the hold ends and the chord *reopens*: it waits for the retried tasks.
+last failure has been withdrawn, the chord reopens: it has its true size again, and waits for the retried tasks.
 
-The storage of held chords has to be bounded, without adding up all their sizes at each failure. The SQLite and SQL
-stores therefore keep a log with one entry for each hold. The entry has an *offset*, which is the running total of the
-bytes of all holds so far. Once the total is `FailureLimits.bytes_max` past an entry, the new hold *displaces* that
-entry: its chord is deleted, unless the hold that the entry stands for has ended meanwhile. Redis enforces the same
-limits in ``chord_room.lua``.
+The storage of resumable chords has to be bounded, without adding up all their sizes at each failure. The SQLite and SQL
+stores therefore keep a log with one entry for each time that a chord becomes resumable. The entry has an *offset*,
+which is the running total of the bytes of all entries so far. Once the total is `FailureLimits.bytes_max` past an
+entry, the new entry *displaces* it: its chord is deleted, unless that has reopened since the entry was written. Redis
+enforces the same limits in ``chord_room.lua``.
 """
 
 from __future__ import annotations
@@ -34,8 +33,8 @@ COMPLETED_CHORD_TTL_S = 6 * 3600.0
 task may run again.
 """
 REOPENED_CHORD_TTL_S = 30 * 24 * 3600.0
-"""How long a chord waits for its retried tasks once its hold has ended: as long as a new chord."""
-RESUMABLE_LOG_ID = "\nholds"
+"""How long a chord waits for its retried tasks once it has reopened: as long as a new chord."""
+RESUMABLE_LOG_ID = "\nresumable"
 """The id of the log of holds, which is stored in the table of chords as if it were a chord."""
 DROPS_MAX = 100
 """The most older chords that one new hold deletes, so that no transaction becomes long after a limit is lowered."""
@@ -50,24 +49,24 @@ class ChordOutcome(Enum):
     COMPLETE = auto()
     """This task completes the chord."""
     RESUMABLE = auto()
-    """This task completes the chord, which is held because it has a failure that can be retried."""
+    """This task completes the chord, which becomes resumable because it has a failure that can be retried."""
     REPEAT_RESUMABLE = auto()
-    """An earlier run of this task has completed the chord and begun its hold. The store answers as it did then."""
+    """An earlier run of this task has completed the chord and made it resumable. The store answers as it did then."""
 
 
 def is_full(size: int | None, counted: int) -> bool:
-    """Return whether a chord lacks no result. `size` includes added tasks and a hold, and is None until it is registered."""
+    """Return whether a chord lacks no result. `size` includes added tasks and 1 if it is resumable, and is None until it is registered."""
     return size is not None and counted >= size
 
 
 def chord_outcome(size: int | None, counted: int, *, keep_s: float, has_become_resumable: bool) -> ChordOutcome:
-    """Decide what a header result means for a chord that no task has completed, or that is held.
+    """Decide what a header result means for a chord that no task has completed, or that is resumable.
 
     Args:
         size: As for `is_full`.
         counted: The number of results, with this one.
         keep_s: The longest `keep_s` of the chord's failures, or 0. It matters only if the chord `is_full`.
-        has_become_resumable: Whether this task was counted before, and the chord is held in its name.
+        has_become_resumable: Whether this task was counted before, and the chord is resumable in its name.
     """
     if is_full(size, counted):
         return ChordOutcome.RESUMABLE if keep_s else ChordOutcome.COMPLETE
@@ -77,7 +76,7 @@ def chord_outcome(size: int | None, counted: int, *, keep_s: float, has_become_r
 
 
 def reopens(failures: ChordFailures) -> bool:
-    """Return whether withdrawing `failures.failed_ids` ends a hold, so that the chord can complete again."""
+    """Return whether withdrawing `failures.failed_ids` reopens the chord, so that it can complete again."""
     return failures.has_failed and len(failures.failed_ids) == failures.total
 
 
@@ -99,9 +98,9 @@ def resumable_ttl_s(keep_s: float) -> float:
 
 
 def next_offsets(part: HeaderResult, entries: Iterable[bytes], last_offset: int) -> tuple[int, int]:
-    """Return the offset of a new hold in the log, and the offset up to which older entries are displaced."""
+    """Return the offset of a new entry in the log, and the offset up to which older entries are displaced."""
     limits = part.limits or FailureLimits()
-    # A hold counts as at least `bytes_max / count_max` bytes, rounded up. At most `count_max` holds then fit into
+    # A chord counts as at least `bytes_max / count_max` bytes, rounded up. At most `count_max` chords then fit into
     # `bytes_max`, so the limit on bytes also enforces the one on the count.
     offset = last_offset + max(sum(map(len, entries)), -(-limits.bytes_max // limits.count_max))
     return offset, max(0, offset - limits.bytes_max)

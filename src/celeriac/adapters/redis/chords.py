@@ -4,10 +4,10 @@ The last header task moves the results to a Celeriac key, so that a repeated run
 Celery the chord is then marked as dispatched, just as if it had done that itself. A chord that has failed stays in
 Celery's keys, so that any worker can count a retried task.
 
-The keys of a chord consist of the key of its group and one of `_SUFFIXES`. A counted task is a *member* of a set, in
-the form ``TASK_ID:SCORE``. Its *score* is its index in the header, or "+inf" if it has none, and its *entry* is its
-encoded result. A failed chord is *held* for a retry: its size is increased by one, so that no worker completes it again
-until its failures have been withdrawn (`celeriac.adapters.base.chords`).
+The keys of a chord consist of the key of its group and one of `_SUFFIXES`. A counted task is a member of a set, in the
+form ``TASK_ID:SCORE``. Its *score* is its index in the header, or "+inf" if it has none, and its entry is its encoded
+result. While a failed chord is resumable, its size is increased by one, so that no worker completes it again
+(`celeriac.adapters.base.chords`).
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ _PARTS_PER_SCRIPT = 500
 _SUFFIXES = (".j", ".t", ".s", ".d", ".c", "", ".celeriac:1:failures")
 """The endings of the keys of a chord.
 
-In order, the keys hold the entries, the number that is added to the size, the size, the counted members, the claim, the
-saved group, and the entries of failures by member. The *claim* is not that of a message: the worker that completes the
-chord sets it, and it is "done" once that worker has taken the results.
+In order, the keys hold the entries, the number that is added to the size, the size, the counted members, the dispatch
+state, the saved group, and the entries of failures by member. The worker that completes the chord sets the dispatch
+state, which is "done" once that worker has taken the results.
 """
 _FAILED_CHORDS = ("celeriac:1:failed-chords", "celeriac:1:failed-chord-bytes")
 _RESULTS = ".celeriac:1:results:"
@@ -191,27 +191,28 @@ class RedisChordStore(ChordStore):
 
     def _read_open(self, group_id: str) -> StoredChord | None:
         base = self._layout.group_key(group_id)
-        results_key, extra_key, size_key, counted_key, claim_key, _, failures_key, *_ = self._keys(base)
+        results_key, extra_key, size_key, counted_key, dispatch_key, _, failures_key, *_ = self._keys(base)
         reads: list[Command] = [
-            ("MGET", size_key, extra_key, claim_key, f"{failures_key}-keep"),
+            ("MGET", size_key, extra_key, dispatch_key, f"{failures_key}-keep"),
             ("SMEMBERS", counted_key),
             ("SMEMBERS", base + _ADDED),
             ("HGETALL", failures_key),
         ]
-        (size, extra, claim, keep_s), members, added, fields = run_repeatable(self._connection.shared, reads)
-        if size is None or claim == b"done":
+        (size, extra, dispatch, keep_s), members, added, fields = run_repeatable(self._connection.shared, reads)
+        if size is None or dispatch == b"done":
             return None
 
         failures = dict(zip(fields[::2], fields[1::2], strict=True))
-        # In a held chord, this further field of the hash names the member that has completed the chord.
-        holder = failures.pop(b"completed_by", None)
-        # `extra` counts the tasks in `added`, one for a hold, and the tasks that Celery has added without their ids.
-        unnamed = int(extra or 0) - len(added) - (holder is not None)
+        # In a resumable chord, this further field of the hash names the member that has completed the chord.
+        completed_by = failures.pop(b"completed_by", None)
+        # `extra` counts the tasks in `added`, one if it is resumable, and the tasks that Celery has added without their
+        # ids.
+        unnamed = int(extra or 0) - len(added) - (completed_by is not None)
         return StoredChord(
             header=self._read_header(group_id, size_key, int(size) + unnamed),
             added_ids=sorted(task_id.decode() for task_id in added),
             results=self._read_results(group_id, results_key, members, failures, float(keep_s or KEEP_S_DEFAULT)),
-            completed_by=None if holder is None else holder.decode().rpartition(":")[0],
+            completed_by=None if completed_by is None else completed_by.decode().rpartition(":")[0],
         )
 
     def _read_header(self, group_id: str, expiring_key: str, size: int) -> ChordHeader:

@@ -6,9 +6,7 @@ The tables are grouped into *components*: those of the broker, those of keys and
 history. The table ``celeriac_schema`` has the version of each component. A running process reads these versions again
 every few seconds, to notice when a newer release has upgraded the tables.
 
-A *lane* is the part of a queue with the messages of one key, and an *ordered* lane delivers one message at a time. A
-*probe* is the statement that an idle consumer on PostgreSQL runs every few seconds (`wakeups.py`). Among other things,
-it looks for newer versions.
+On PostgreSQL, an idle consumer looks for newer versions in its idle probe (`wakeups.py`).
 """
 
 from __future__ import annotations
@@ -186,7 +184,7 @@ message = sa.Table(
         postgresql_where=sa.text(f"lane IS NOT NULL AND state <= {DELAYED}"),
     ),
     # MySQL's check for duplicates also locks the next entry of the index. The rows of a sender's open transaction have
-    # no held lane, so with that column first they sort before all held lanes, and are never the next entry.
+    # no locked lane, so with that column first they sort before all locked lanes, and are never the next entry.
     sa.Index(
         "celeriac_message_locked_lane",
         "locked_lane",
@@ -294,7 +292,7 @@ broadcast = sa.Table(
 
 
 class Upgrade(NamedTuple):
-    """The step from one version of a component to the next."""
+    """The change from one version of a component to the next."""
 
     statements: Callable[[sa.Connection], Iterable[Any]]
     """Returns the statements for this database without running them. New tables and indexes need none."""
@@ -561,7 +559,8 @@ def _creation(conn: sa.Connection, tables: Sequence[sa.Table], storage: str = ""
 def _storage_changes(conn: sa.Connection, table: sa.Table, storage: str) -> Iterator[Any]:
     """Yield the statement that says how PostgreSQL stores a new table, unless the defaults apply.
 
-    PostgreSQL compresses values of over 2 KB. Its default method takes five times as long as lz4, which not every build has.
+    PostgreSQL compresses values of over 2 KB. Its default method takes five times as long as lz4, which not every build
+    has.
     """
     changes = [f"SET ({storage})"] if storage else []
     binary_columns = [column.name for column in table.c if column.type is BYTES]

@@ -2,9 +2,7 @@
 
 Each function that takes `conn` is the body of a transaction.
 
-A *letter* is a row of the table ``dead``: a dead letter, a failure that is kept for a retry, or a *parked* message,
-which waits for a worker that knows its task. An *ordered lane* is a part of a queue that delivers one message at a
-time. Its other messages are *blocked*, and deleting its first message *frees* the lane for the next one.
+The letters are the rows of the table ``dead``: dead letters, failures that are kept for a retry, and parked messages.
 """
 
 from __future__ import annotations
@@ -249,7 +247,7 @@ def _requeue_dead(conn: ClockedConnection, rows: Iterable[_DeadRow]) -> list[str
     for row in sorted(rows):
         conn.execute("delete from dead where key=?", (row.key,))
         state = StateRow(row.queue, row.rank, row.attempt, crashes=0)
-        if row.parked:  # it has kept its place in an ordered lane
+        if row.parked:  # it has kept its position in an ordered lane
             messages_sql.enqueue(conn, row.key, state, due_at=None)
         else:
             messages_sql.enqueue_as_new(conn, row.key, state, due_at=None)

@@ -1,11 +1,10 @@
 """The part through which nodes skip the lanes of a SQLite store, and tools describe and pause them.
 
-A *lane* is a part of a queue, such as the messages of one tenant. It has no row of its own. Instead, the column
-``rank`` of each message has a whole part, which encodes the priority, and a *fraction*, which is a digest of the lane's
-name. So ``rank % 1`` identifies the lane, and a lane with messages of several priorities has several ranks.
+A lane has no row of its own. Instead, the fraction of each message's rank, ``rank % 1``, identifies the lane, and a
+lane with messages of several priorities has several ranks.
 
-An *ordered* lane delivers one message at a time. All its messages are listed in the table ``ordered``, where all but
-the first are *blocked*. `celeriac.adapters.sqlite.lanes` has the details.
+All messages of an ordered lane are listed in the table ``ordered``, where all but the first are blocked.
+`celeriac.adapters.sqlite.lanes` has the details.
 """
 
 from __future__ import annotations
@@ -165,16 +164,16 @@ def _queue_id(conn: ClockedConnection, queue: str) -> int:
 
 def _describe(conn: ClockedConnection, queue: int, fraction: float) -> Lane | None:
     """Return the size and the first message of the lane with this fraction, or None if it is empty."""
-    places = [{"queue": queue, "rank": rank + fraction, "most": COUNT_MAX} for rank in WHOLE_RANKS]
+    ranks = [{"queue": queue, "rank": rank + fraction, "most": COUNT_MAX} for rank in WHOLE_RANKS]
     counts = [
-        conn.execute(f"select count(*) from (select 1 from {source} and rank=:rank limit :most)", place).fetchone()[0]  # noqa: S608
+        conn.execute(f"select count(*) from (select 1 from {source} and rank=:rank limit :most)", values).fetchone()[0]  # noqa: S608
         for source in _WAITING
-        for place in places
+        for values in ranks
     ]
 
     for source, state in _FIRST:
-        for place in places:
-            row = conn.execute(f"select key, attempt, crashes, {source} limit 1", place).fetchone()
+        for values in ranks:
+            row = conn.execute(f"select key, attempt, crashes, {source} limit 1", values).fetchone()
             if row is None:
                 continue
 

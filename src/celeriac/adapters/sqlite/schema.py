@@ -3,18 +3,16 @@
 A message's key is the microsecond at which it was accepted, or the largest existing key plus one if that is larger.
 Keys therefore grow in publishing order and serve as timestamps, without a counter.
 
-A message's bytes are written once, to the table ``message``. Its mutable state is a small *state row* in exactly one of
-these tables:
+A message's bytes are written once, to the table ``message``. Its state row is in exactly one of these tables:
 
 - ``ready`` has the messages that can be claimed.
 - ``due`` has the delayed messages. They stay there, also after their due time, until a claim moves them to ``ready``.
-- ``claimed`` has the messages that a worker holds. Its column ``node`` names the *lease owner*, which is one open
-  broker object with a row in the table ``node``.
-- ``dead`` has the dead letters, the failures that are kept for a retry, and the *parked* messages, which wait for a
-  worker that knows their task.
+- ``claimed`` has the messages that a worker holds. Its column ``node`` names the lease owner, which has a row in the
+  table ``node``.
+- ``dead`` has the dead letters, the failures that are kept for a retry, and the parked messages.
 
-An *ordered lane* is a part of a queue that delivers one message at a time. All its messages have a row in ``ordered``,
-and only the first has a state row too. The others are *blocked*, and triggers unblock the next when the first is gone.
+All messages of an ordered lane have a row in ``ordered``, and only the first has a state row too. The others are
+blocked, and triggers unblock the next when the first is gone.
 
 In a state row, ``attempt`` counts the claims of the message so far, and ``crashes`` the crashes during its runs. The
 run history (``history``) counts the runs that ended without an outcome. It rarely changes, so it is stored with the
@@ -143,8 +141,8 @@ class StateRow(NamedTuple):
     crashes: int
 
 
-class MigrationStep(NamedTuple):
-    """The step from one version of the schema to the next."""
+class SqliteMigration(NamedTuple):
+    """The change from one version of the schema to the next."""
 
     apply: Callable[[sqlite3.Connection], None]
     is_compatible: bool
@@ -173,7 +171,7 @@ def _create(conn: sqlite3.Connection) -> None:
     conn.execute(f"pragma application_id={APPLICATION_ID}")
 
 
-MIGRATIONS: tuple[MigrationStep, ...] = (MigrationStep(_create, is_compatible=False),)
+MIGRATIONS: tuple[SqliteMigration, ...] = (SqliteMigration(_create, is_compatible=False),)
 """Entry n migrates version n to n + 1. To change the schema, add an entry."""
 
 
@@ -206,7 +204,7 @@ def version_of(conn: sqlite3.Connection) -> int:
     return 0
 
 
-def check_version(conn: sqlite3.Connection, migrations: Sequence[MigrationStep] = MIGRATIONS) -> bool:
+def check_version(conn: sqlite3.Connection, migrations: Sequence[SqliteMigration] = MIGRATIONS) -> bool:
     """Return whether the file needs no migration. Raises StoreTooNew if this release cannot use it."""
     version = version_of(conn)
     if version > len(migrations):
@@ -215,11 +213,11 @@ def check_version(conn: sqlite3.Connection, migrations: Sequence[MigrationStep] 
     return version >= len(migrations)
 
 
-def migrate(conn: sqlite3.Connection, migrations: Sequence[MigrationStep] = MIGRATIONS) -> None:
+def migrate(conn: sqlite3.Connection, migrations: Sequence[SqliteMigration] = MIGRATIONS) -> None:
     """Upgrade the schema inside the caller's transaction. Raises StoreTooNew if this release cannot use it."""
     if check_version(conn, migrations):
         return
-    for step in migrations[version_of(conn) :]:
-        step.apply(conn)
-    numbers = (len(migrations), oldest_version([step.is_compatible for step in migrations]))
+    for migration in migrations[version_of(conn) :]:
+        migration.apply(conn)
+    numbers = (len(migrations), oldest_version([migration.is_compatible for migration in migrations]))
     conn.execute("insert or replace into meta(name, value) values('schema', ?), ('schema_oldest', ?)", numbers)

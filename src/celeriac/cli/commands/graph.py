@@ -1,8 +1,7 @@
 """Draw the bootsteps or the workers as a Graphviz graph.
 
-A *bootstep* is a class that an app adds to its workers, which start and stop it. As in Celery, each belongs to one of
-two groups called *blueprints*: ``worker`` and ``consumer``. A bootstep may require other bootsteps of the app, and
-built-in parts of the worker.
+As in Celery, each bootstep belongs to one of the two blueprints ``worker`` and ``consumer``. It may require other
+bootsteps of the app, and built-in parts of the worker.
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.remote import DEFAULT_TIMEOUT_S, RemoteOptions, broadcast_command, error_of
 from celeriac.utils.graph import Arrow, Drawing
-from celeriac.worker.bootsteps.blueprint import built_in_name, label_of, requirements_of, resolve_steps
+from celeriac.worker.bootsteps.blueprint import built_in_name, label_of, requirements_of, resolve_bootsteps
 
 _EPILOG = """
 \b
 Examples:
-  celeriac -A proj graph bootsteps | dot -Tpng -o steps.png
+  celeriac -A proj graph bootsteps | dot -Tpng -o bootsteps.png
   celeriac -A proj graph workers
   celeriac -A proj graph workers nodes:w1,w2 threads:4,8
 """
@@ -71,11 +70,11 @@ def bootsteps(invocation: Invocation, /, blueprints: Sequence[str]) -> None:
         app._celeriac.load_tasks()
         shown = [name for name in _BLUEPRINTS if name in (blueprints or _BLUEPRINTS)]
         for name in shown:
-            steps = resolve_steps(app.steps[name], f'app.steps["{name}"]')
-            drawn.add(name, name.capitalize(), *steps)
-            for step, needed in steps.items():
-                parts = [part for entry in requirements_of(step) if (part := built_in_name(entry))]
-                drawn.add(step, label_of(step), *needed, *parts)
+            resolved = resolve_bootsteps(app.steps[name], f'app.steps["{name}"]')
+            drawn.add(name, name.capitalize(), *resolved)
+            for bootstep, needed in resolved.items():
+                parts = [part for entry in requirements_of(bootstep) if (part := built_in_name(entry))]
+                drawn.add(bootstep, label_of(bootstep), *needed, *parts)
                 for part in parts:
                     drawn.add(part, f"{part} (built in)")
 

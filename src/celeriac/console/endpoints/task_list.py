@@ -1,8 +1,7 @@
 """The endpoints of the console's list of tasks.
 
-The list has a *tab* for each state of a task, such as ``waiting``, ``running`` or ``failed``. The further tab ``runs``
-has every run in the history, however it ended. Of the list's actions, only revoking is in this module. Moving, deleting
-and retrying are among the endpoints for queues and for failures.
+Besides the tabs of the states, the tab ``runs`` has every run in the history, however it ended. Of the list's actions,
+only revoking is in this module. Moving, deleting and retrying are among the endpoints for queues and for failures.
 """
 
 from __future__ import annotations
@@ -141,13 +140,13 @@ def revoke(
     ids: tuple[Name, ...] = (),
     match: _Match | None = None,
     terminate: bool = False,
-    step: BulkPage | None = None,
+    page: BulkPage | None = None,
 ) -> dict[str, Any]:
     """Revoke the tasks with these ids, or all that `match`. With `terminate`, also stop those that are running."""
     if bool(ids) == (match is not None):
         raise InvalidArgument("ids", "give either a list of task ids, or `match`")
     operations = cluster.operations
     if match is None:
-        return answer_bulk(RevokeIds(operations.tasks, ids, terminate=terminate), step)
+        return answer_bulk(RevokeIds(operations.tasks, ids, terminate=terminate), page)
     selection = TaskFilter(task=match.task, queue=match.queue, search=match.search)
-    return answer_bulk(RevokeMatching(operations.tasks, operations.task_list, selection, terminate=terminate), step)
+    return answer_bulk(RevokeMatching(operations.tasks, operations.task_list, selection, terminate=terminate), page)

@@ -4,8 +4,8 @@ Each message moves in one script, and no progress is recorded, so an interrupted
 Celery's workers may be consuming meanwhile, so a message enters a list only after it has been judged.
 
 A Celery worker sees only the Redis list of a queue. Celeriac keeps delayed, claimed and parked messages elsewhere, and
-also those in *lanes*, the parts of a queue for one key or limit. To *judge* a message is to decide its fate. It is
-handed back, or it is deleted because a worker of Celeriac would discard it, or it stays because of an `Obstacle`.
+also those in lanes. To *judge* a message is to decide its fate. It is handed back, or it is deleted because a worker of
+Celeriac would discard it, or it stays because of an `Obstacle`.
 """
 
 from __future__ import annotations
@@ -74,8 +74,7 @@ class HandBackPreview(Struct):
     obsolete: int = 0
     """The messages that are deleted instead.
 
-    They are revoked calls, debounced calls that a later call has superseded, and *spent* timers, which would wake a
-    durable task from a wait that has already ended.
+    They are revoked calls, debounced calls that a later call has superseded, and spent timers.
     """
     long_delays: int = 0
     """How many of the tasks to hand back are due after more than Celery's ``visibility_timeout``."""
@@ -141,14 +140,14 @@ class HandBack:
         """Delete the obsolete calls, hand the tasks back, and return the number of those.
 
         Args:
-            on_progress: Called after each step with the number of tasks so far.
+            on_progress: Called after each page with the number of tasks so far.
 
         Raises:
             WorkersRunning: As `require_no_workers`.
         """
         self.require_no_workers()
         self._announce_revocations()
-        # This turns the claims of stopped workers into due messages, which the steps below can see.
+        # This turns the claims of stopped workers into due messages, which the scans below can see.
         self._transfer.withdraw_claims()
         rules = self._read_rules()
         for queue in self._queues:
@@ -177,9 +176,9 @@ class HandBack:
     def _waiting(self, queue: str) -> Iterator[ScannedMessage]:
         cursor = None
         while True:
-            step = self._connections.backlog().scan(queue, None, cursor, PAGE_SIZE)
-            yield from step.messages
-            if (cursor := step.cursor) is None:
+            page = self._connections.backlog().scan(queue, None, cursor, PAGE_SIZE)
+            yield from page.messages
+            if (cursor := page.cursor) is None:
                 return
 
     def _parked(self, queue: str) -> list[ScannedMessage]:
@@ -187,7 +186,7 @@ class HandBack:
         return [ScannedMessage(letter.message, "ready", attempt=1) for letter in letters if letter.parked]
 
     def _move(self, rules: _Rules) -> Iterator[int]:
-        """Yield the number of tasks that each step has moved."""
+        """Yield the number of tasks that each page has moved."""
         change = Change(rules.rewrite, moves_to_list=True)
         for queue in self._queues:
             parked = [view.message for view in self._parked(queue) if rules.fate_of_parked(view) is _Fate.HAND_BACK]
@@ -199,9 +198,9 @@ class HandBack:
                 yield sum(without_lane(message) is message for message in parked)
             cursor = None
             while True:
-                step = self._connections.backlog().change(queue, None, cursor, PAGE_SIZE, change)
-                yield len(step.messages)
-                if (cursor := step.cursor) is None:
+                page = self._connections.backlog().change(queue, None, cursor, PAGE_SIZE, change)
+                yield len(page.messages)
+                if (cursor := page.cursor) is None:
                     break
 
     def _announce_revocations(self) -> None:

@@ -1,8 +1,5 @@
 """Following a failure to the task that has raised it.
 
-A *call* is a durable task's use of `durable.call`, and the *members* are the tasks that the call has
-sent. The task's *journal* records its calls and its other steps.
-
 The error of a workflow is often not its own. A member of a call fails, the call raises that error or a `ChordError` that
 names only an id, and the workflow fails with it, perhaps after an undo. An operator needs the member: its name, its
 arguments and its traceback.
@@ -62,7 +59,7 @@ class CauseFinder:
         retry_task_id = ""
         retry_step = ""
 
-        # Each turn finds the step that has failed `task`. If that is a call whose error the task has passed on, the
+        # Each iteration finds the step that has failed `task`. If that is a call whose error the task has passed on, the
         # failed member becomes `task`.
         while journal is not None and len(step_names) < _NESTING_MAX:
             step, call = self._failed_step(task, journal, known_calls)

@@ -1,8 +1,8 @@
 """The workflow of a task as a graph, from the task history and the messages in the broker.
 
-A workflow is not stored as a whole. Each run and each message only names some related tasks: its *root*, which is the
-first task of its workflow, its *parent*, which has sent it, its group, and the steps that follow it. `_Collector`
-follows these ids to find the tasks. A *letter* is the kept message of a failed or parked task.
+A workflow is not stored as a whole. Each run and each message only names some related tasks: the first task of its
+workflow, the parent that has sent it, its group, and the steps that follow it. `_Collector` follows these ids to
+find the tasks.
 
 `build_graph` then derives the edges, and puts each task into a column. *Siblings* are tasks with the same name and the
 same edges, such as the members of a group. Many siblings are *folded* into one node.
@@ -46,7 +46,7 @@ _ROUNDS_MAX = 6
 _TASKS_MAX = 5000
 _SHOWN_MAX = 200
 _SIBLINGS_MAX = 6
-"""If more tasks have the same name and place, the rest is shown as one node."""
+"""If more tasks have the same name and position, the rest is shown as one node."""
 
 
 class WorkflowNode(Struct, frozen=True):
@@ -486,12 +486,12 @@ def _fold_siblings(tasks: dict[str, _Task], kept_id: str) -> list[_Task]:
         for earlier in task.after:
             followers[earlier].add(task.id)
 
-    places: defaultdict[object, list[_Task]] = defaultdict(list)
+    by_position: defaultdict[object, list[_Task]] = defaultdict(list)
     for task in tasks.values():
-        places[task.name, frozenset(task.after), frozenset(followers[task.id])].append(task)
+        by_position[task.name, frozenset(task.after), frozenset(followers[task.id])].append(task)
 
     nodes: list[_Task] = []
-    for siblings in places.values():
+    for siblings in by_position.values():
         siblings.sort(
             key=lambda task: (
                 task.id != kept_id,

@@ -1,10 +1,9 @@
 """The worker's part in periodic tasks: it drops a run that was sent twice, and keeps runs from overlapping.
 
-In this module, a *run* or *tick* is all the work for one due time of a periodic task. It can consist of several *jobs*,
-each of which is one delivery of a message to a child: the first message, its retries, and for a durable task the
-*continuations*, which are the messages that resume it after a wait.
+A run of a periodic task, or tick, is here all the work for one due time. It can consist of several jobs: the first
+message, its retries, and the continuations of a durable task.
 
-The scheduler puts a *mark* (`celeriac._core.model.marks.ticks.TickMark`) into the headers of each run that it sends.
+The scheduler puts a mark (`celeriac._core.model.marks.ticks.TickMark`) into the headers of each run that it sends.
 The mark has the id of the run, a random value for this sending, and the key of a lock if runs must not overlap.
 """
 
@@ -70,7 +69,7 @@ def overlap_lock(job: JobFrame) -> OverlapLock | None:
 class TickInterceptor:
     """The checks around one run of a periodic task. Call `admit` before the run, and `release` after it in any case.
 
-    A run may be sent more than once, and each sending is a *copy*. The checks use four keys in the state store:
+    A run may be sent more than once, and each sending is a copy. The checks use four keys in the state store:
 
     - The *started key* of a run names the copy that came first. Any other copy is dropped.
     - The *overlap lock* of the periodic task is held while a job of one of its runs is in a child.
@@ -86,7 +85,7 @@ class TickInterceptor:
         self._task = tasks.get(job.message.task)
         self._headers = read_tick_headers(job.message.headers)
         self._lock = overlap_lock(job)
-        self._held_in: AtomicKvStore | None = None
+        self._locked_in: AtomicKvStore | None = None
         """The store in which this job has taken the overlap lock, or None if it has not taken it."""
 
     def admit(self, final_state: FinalState | None) -> JobResult | FinalState | None:
@@ -109,7 +108,7 @@ class TickInterceptor:
         try:
             kv = self._task._celeriac.open_state_store("periodic tasks")
             is_first = kv.add_if_absent(mark.started_key, mark.copy.encode(), mark.keep_s)
-            is_started_copy = is_first or _claim(kv, mark.started_key, mark.copy.encode(), mark.keep_s)
+            is_started_copy = is_first or _acquire(kv, mark.started_key, mark.copy.encode(), mark.keep_s)
             if not is_started_copy:
                 log_tasks.tick_left_out(message, "a scheduler or a gateway has sent this run twice")
                 return _DUPLICATE
@@ -140,9 +139,9 @@ class TickInterceptor:
         lock = self._lock
         if lock is None:
             return True
-        if not _claim(kv, lock.key, lock.value, OVERLAP_LEASE_S):
+        if not _acquire(kv, lock.key, lock.value, OVERLAP_LEASE_S):
             return False
-        self._held_in = kv
+        self._locked_in = kv
 
         waiting_id, continued = kv.get_many([waiting_key(lock.key), continued_key(lock.key)])
         if waiting_id not in (None, run_id):
@@ -183,7 +182,7 @@ class TickInterceptor:
                 if wait_s > 0:
                     # The run goes on in a retry or a durable continuation, and keeps others out until then.
                     kv = self._task._celeriac.open_state_store("periodic tasks")
-                    _claim(kv, waiting_key(lock.key), mark.id.encode(), wait_s)
+                    _acquire(kv, waiting_key(lock.key), mark.id.encode(), wait_s)
                     if not self._task._celeriac.policy.is_durable:
                         kv.add_if_absent(continued_key(lock.key), ContinuedRun(mark.id).encode(), _RETRY_WAIT_MAX_S)
                 elif has_ended and result is not _DUPLICATE:
@@ -193,9 +192,9 @@ class TickInterceptor:
                         kv.set(continued_key(lock.key), replaced.encode(), _RETRY_WAIT_MAX_S)
                     kv.compare_and_set(waiting_key(lock.key), mark.id.encode(), None, None)
 
-        if self._held_in is not None:  # last, so that a run which goes on always has one of its keys
+        if self._locked_in is not None:  # last, so that a run which goes on always has one of its keys
             with suppress(BackendError), best_effort_writes():  # the node tries again
-                self._held_in.compare_and_set(lock.key, lock.value, None, None)
+                self._locked_in.compare_and_set(lock.key, lock.value, None, None)
 
     def _wait_s(self, task: Runnable, result: JobResult) -> float:
         """Return for how many seconds the run must keep other runs out after this job, or 0 if it does not go on.
@@ -228,10 +227,11 @@ def _time_to_start_s(message: Message, now: float) -> float:
     return min(due_at - now + _RETRY_LATE_S, _RETRY_WAIT_MAX_S)
 
 
-def _claim(kv: AtomicKvStore, key: str, value: bytes, ttl_s: float) -> bool:
-    """Set a key unless it has another owner, and return whether it has this value now.
+def _acquire(kv: AtomicKvStore, key: str, value: bytes, ttl_s: float) -> bool:
+    """Set a key unless another run or copy has it, and return whether it has this value now.
 
-    The first word of a value names its owner. A later attempt at a run can so take over the lock of an earlier one.
+    Only the first words of the values are compared. A later attempt at a run can so take over the lock of an earlier
+    one.
     """
     if kv.add_if_absent(key, value, ttl_s):
         return True

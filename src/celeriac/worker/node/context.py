@@ -10,8 +10,8 @@ from concurrent.futures import Future
 
 from msgspec.structs import replace
 
-from celeriac._core.engine.deferral import skipped_counts
 from celeriac._core.engine.events import Now
+from celeriac._core.engine.search import skipped_counts
 from celeriac._core.engine.state import EngineState
 from celeriac._core.model.message import Delivery, Receipt
 from celeriac._core.model.ports import Backend, Broker, Clock
@@ -69,7 +69,7 @@ class NodeContext:
         """The counts of recent runs, for this worker's entry in the list of workers."""
 
         self.iteration_started_at = clock.monotonic()
-        """The monotonic time at which the event loop last began a turn, which is when its wait ended."""
+        """The monotonic time at which the event loop last began an iteration, which is when its wait ended."""
         self.is_running = False
         self.exit_code: int | None = None
         """Set when the event loop must end."""

@@ -1,29 +1,25 @@
 """The event loop of the node, the worker process that talks to the broker and assigns jobs to children.
 
-Every task passes through this loop twice: when its message has been claimed and is sent to a child as a *job*, and when
+Every task passes through this loop twice: when its message has been claimed and is sent to a child as a job, and when
 the child's outcome comes back to be committed. The loop itself only connects three parts:
 
-- The *engine* (`celeriac._core.engine.handling`) makes the decisions, without I/O. It takes *events*, which say what has
-  happened, and returns *effects*, which say what to do.
-- The *consumer* (`celeriac.worker.node.consumer`) claims messages from the broker and commits outcomes.
-- The *pool* (`celeriac._core.pools.pool`) exchanges messages, called *frames*, with the children.
+- The engine (`celeriac._core.engine.handling`) makes the decisions, without I/O. It takes events, which say what has
+  happened, and returns effects, which say what to do.
+- The consumer (`celeriac.worker.node.consumer`) claims messages from the broker and commits outcomes.
+- The pool (`celeriac._core.pools.pool`) exchanges frames with the children.
 
-One thread runs the loop, and one pass through it is a *turn*:
+One thread runs the loop. In each iteration:
 
-1. It waits on one selector for the children, the supervisor, the broker's notification of new messages and the
-   *mailbox*, which is the queue through which the node's other threads reach the loop. It waits no longer than until
-   the next timer of the engine or the consumer.
+1. It waits on one selector for the children, the supervisor, the broker's notification of new messages and the node's
+   mailbox. It waits no longer than until the next timer of the engine or the consumer.
 2. It converts what has arrived into events.
 3. It passes the events to the engine's `handle_events` and carries out the effects.
-4. It lets the consumer commit and claim. If that produces new events, such as claimed messages, it continues with step
-   3, up to `_STEPS_MAX` times.
+4. It lets the consumer commit and claim. If that produces new events, such as claimed messages, it continues at 3, up
+   to `_PASSES_MAX` times.
 
-The *head* of a message holds the decoded headers that the node needs, and its *receipt* is the broker's handle for it.
-A job is *plain* if neither its task nor its message uses a special feature (`celeriac._core.engine.plain`), and such
-jobs take a shorter path. The *slot table* is the shared memory in which children note which jobs they are running. The
-*spawner* is the node's connection to the supervisor, which starts the children and reports their exits.
+Plain jobs (`celeriac._core.engine.plain`) take a shorter path.
 
-The loop also reports what happens to the *observers* (`celeriac.worker.observers.base`), which produce the log lines,
+The loop also reports what happens to the observers (`celeriac.worker.observers.base`), which produce the log lines,
 task events, history and metrics. `celeriac.worker.node.build` assembles the node for every kind of worker.
 """
 
@@ -93,8 +89,8 @@ from celeriac.worker.observers.base import NodeObserver, Observers
 
 log = logging.getLogger("celeriac.worker")
 
-_STEPS_MAX = 64
-"""Maximum engine steps per turn, so that reading from children is not starved."""
+_PASSES_MAX = 64
+"""Maximum passes of the engine per iteration, so that reading from children is not starved."""
 _WAIT_MAX_S = 5.0
 _START_ATTEMPTS_MAX = 3
 _BLOCKED_WARNING_INTERVAL_S = 60.0
@@ -152,7 +148,7 @@ class Node:
         runs_during_pause = not context.config.policy.single_process
         working_pools = tuple(context.state.pools.values()) if runs_during_pause else ()
         self._gathering = Gathering(working_pools)
-        """Decides how long a busy node sleeps before a turn, while the children of `working_pools` go on."""
+        """Decides how long a busy node sleeps before an iteration, while the children of `working_pools` go on."""
         self._gathered = 0
         """The number of frames that the last wait has brought."""
         self._busy_s = 0.0
@@ -177,7 +173,8 @@ class Node:
 
     def status(self) -> NodeStatus | None:
         """Return what the probes need, without waiting for the node's thread, or None if the node is not running."""
-        # A healthy loop begins a turn at least once in `_WAIT_MAX_S`, so any time beyond that means it is blocked.
+        # A healthy loop begins an iteration at least once in `_WAIT_MAX_S`, so any time beyond that means it is
+        # blocked.
         overdue_s = self._clock.monotonic() - self._context.iteration_started_at - _WAIT_MAX_S
         if not self._context.is_running:
             return None
@@ -187,8 +184,8 @@ class Node:
         """Run until told to stop, and return the exit code.
 
         Args:
-            drive: Is given an iterator that makes one turn for each item, and must exhaust it, on one thread at a time.
-                Every item is True, so the default, `all`, makes all turns on this thread.
+            drive: Is given an iterator that runs one iteration for each item, and must exhaust it, on one thread at a
+                time. Every item is True, so the default, `all`, runs all iterations on this thread.
         """
         context = self._context
         services = self._services
@@ -240,7 +237,7 @@ class Node:
         mailbox.close()
 
     def _iterations(self) -> Iterator[bool]:
-        """Run the event loop until the engine requests an exit, and yield True after each turn."""
+        """Run the event loop until the engine requests an exit, and yield True after each iteration."""
         events: list[ev.Event] = []
         while True:
             ready = self._wait(has_events=bool(events))
@@ -311,12 +308,13 @@ class Node:
 
     def _process(self, events: list[ev.Event]) -> list[ev.Event]:
         """Let the engine and the consumer take turns while they have work for each other. Return the events left over."""
-        for _ in range(_STEPS_MAX):
+        for _ in range(_PASSES_MAX):
             if events:
                 now = ev.Now(self._clock.monotonic(), self._clock.wall(), self._busy_s)
                 self._apply(handle_events(self._state, events, now))
 
-            # New settlements and requests are due at once. A poll or retry that falls due later waits for the next turn.
+            # New settlements and requests are due at once. A poll or retry that falls due later waits for the next
+            # iteration.
             is_consumer_due = self._consumer.due_at <= self._context.iteration_started_at
             if self._context.exit_code is not None or not is_consumer_due:
                 return []
@@ -384,7 +382,7 @@ class Node:
         return request
 
     def _poll_started(self, events: Sequence[ev.Event]) -> list[ev.Event]:
-        """Return the events for what only the slot table shows. `events` are those collected so far in this turn.
+        """Return the events for what only the slot table shows. `events` are those collected so far in this iteration.
 
         Children send no frame when a job starts. A child also holds the successes of short jobs back, to send them
         together, so they can be stuck behind a slow job.
@@ -430,8 +428,8 @@ class Node:
         """Handle what other threads have posted.
 
         A request for a snapshot (a `Future`), `SchemaTooNew` and `SetQueues` end here. A remote command is kept until
-        the end of the turn, and only the revocation that it carries, if any, goes to the engine. Everything else is
-        an event for the engine.
+        the end of the iteration, and only the revocation that it carries, if any, goes to the engine. Everything else
+        is an event for the engine.
         """
         for event in self._context.mailbox.collect():
             if isinstance(event, ev.LeaseLost):
@@ -834,8 +832,6 @@ def _outcomes_in(events: Sequence[ev.Event]) -> Iterator[ev.RunReport]:
 
 class _StopSignals:
     """The record of the shutdown signals that a node has received, which turns each into a request to the engine.
-
-    A *warm* shutdown lets running tasks finish. A *cold* one interrupts them, at once or after a short wait.
 
     Args:
         grace_s: Seconds that a warm shutdown waits for running tasks, or None for no limit.

@@ -1,12 +1,12 @@
 """The node's background threads, which renew leases, recover the work of dead nodes and listen for remote control.
 
-A node holds each claimed message under a *lease*. If the lease is not renewed in time, the broker delivers the message
-again. Renewal must go on while the node's loop is busy with a slow commit, so `LeaseRenewer` does it on a thread of its
-own. `ControlListener` is a thread because it blocks while it waits for remote control commands. These threads run no
-task code, so a task cannot prevent a lease from being renewed.
+If the lease of a claimed message is not renewed in time, the broker delivers the message again. Renewal must go on
+while the node's loop is busy with a slow commit, so `LeaseRenewer` does it on a thread of its own. `ControlListener` is
+a thread because it blocks while it waits for remote control commands. These threads run no task code, so a task cannot
+prevent a lease from being renewed.
 
 Neither thread changes the engine's state. They post what they learn, such as a lost lease or a command, to the node's
-*mailbox* (`EventQueue`), which wakes the loop in `celeriac.worker.node.loop`.
+mailbox (`EventQueue`), which wakes the loop in `celeriac.worker.node.loop`.
 """
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ class LeaseOwner(Struct, frozen=True):
     receipts: Callable[[], Sequence[Receipt]]
     """Returns the receipts, which are the broker's handles, of the messages that the node has claimed."""
     iteration_started_at: Callable[[], float]
-    """Returns the monotonic time at which the event loop last began a turn."""
+    """Returns the monotonic time at which the event loop last began an iteration."""
     unpark: Callable[[], int]
     """Requeues the parked messages whose task this worker has, and returns their number."""
     give_up: Callable[[], object]
@@ -120,9 +120,8 @@ class LeaseRenewer(threading.Thread):
 
     - It renews all leases three times in each `lease_s`, and posts `LeaseLost` for those that the node no longer holds.
     - If the broker needs it, it reports which jobs are running, so that only those count a crash if the node dies.
-    - It *sweeps*, which means that it lets the broker requeue the messages of dead nodes. At the same time, it checks
-      the server's clock and deletes old messages of failed tasks.
-    - It requeues the *parked* messages whose task this worker has. A worker parks a message that it cannot run, for
+    - It sweeps. At the same time, it checks the server's clock and deletes old messages of failed tasks.
+    - It requeues the parked messages whose task this worker has. A worker parks a message that it cannot run, for
       example because the task is not registered there.
     - It ends the node if the loop is stuck, or if the broker no longer knows the node, so that a new node takes over.
     """
@@ -184,8 +183,8 @@ class LeaseRenewer(threading.Thread):
         self._stopping.set()
 
     def _renew(self) -> bool:
-        turn_s = self._clock.monotonic() - self._node.iteration_started_at()
-        if turn_s > max(_STALL_S, 5 * self._lease_s):
+        iteration_s = self._clock.monotonic() - self._node.iteration_started_at()
+        if iteration_s > max(_STALL_S, 5 * self._lease_s):
             self._report(
                 "node_stalled", "the node's main thread is stuck; ending the node so that its tasks are redelivered"
             )

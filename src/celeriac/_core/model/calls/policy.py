@@ -330,8 +330,8 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     """The worker settings and the tuning constants that the engine uses. Durations are in seconds.
 
     `celeriac.app.worker_options` creates it from the settings and the command line, and `celeriac.worker.node.build`
-    adapts the prefetch to the broker. `celeriac._core.engine.prefetch` explains how `reserve_s`, `depth_max` and
-    `overrun_s` work together.
+    adapts the prefetch to the broker. `celeriac._core.engine.prefetch` explains `reserve_s` and `depth_max`, and
+    `celeriac._core.engine.overruns` explains `overrun_s`.
     """
 
     pools: tuple[PoolPolicy, ...] = (PoolPolicy("prefork"),)
@@ -378,7 +378,7 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     """Whether a worker with several pools searches its queues. See `BrokerFacts.is_searchable`."""
     looks_ahead: bool = False
     """Whether the node can read which tasks come next without claiming them, and so need not search for an unused pool."""
-    deferrals_per_s_max: int = 2048
+    set_aside_per_s_max: int = 2048
     """The maximum number of messages per second that are handed back because their pool is full.
 
     Applies to workers with several pools. The node can reach half as many messages past those of a full pool.

@@ -2,7 +2,7 @@
 
 The command first parses the source files without running them, and collects their facts in a `Source`. It then imports
 the app, and passes both to the checks in the other modules of this package. Each check yields a `Finding` for each line
-of the report. The *compatibility package* is the distribution that makes ``import celery`` load Celeriac.
+of the report.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ Exit code: 0, or 1 if there is an error (with --strict, also a warning).
 _SKIPPED = frozenset({"node_modules", "site-packages", "build", "__pycache__"})
 _TESTS = frozenset({"test", "tests", "testing"})
 _REQUIRES_CELERY = re.compile(r"celery(?![\w.-])", re.IGNORECASE)
-_GUIDE = 'see "Installing it" in docs/reference/celery/compatibility-package.md'
+_GUIDE = 'see "Installing the compatibility package" in docs/reference/celery/switching.md'
 _KNOWN_DIFFERENCES = {
     "dvc-task": (
         "DVC's queue of experiments does not work on Celeriac, because it reads the files of kombu's transport; "
