@@ -5,11 +5,9 @@ pauses, on the order of lanes and on limits, and only the workers know what they
 
 This module corrects the broker's counts, and gives the result as `QueueCounts`. It uses these terms:
 
-- A *lane* is the part of a queue that holds the calls with one key, or those that wait for one limit. A lane is *open*
-  if its first task could start now.
-- A *bucket* is the stored use of a cluster-wide limit or, if the limit has keys, of one key.
-- A *timer* is the delayed message that wakes a suspended durable task. If the wait ends early, the timer stays in the
-  queue although it no longer stands for a task. It is then *spent*.
+- An *open lane* is one whose first task could start now.
+- If the wait of a durable task ends early, its timer stays in the queue although it no longer stands for a task. It is
+  then *spent*.
 - The *fronts* of a queue are the first ready messages of its priorities.
 """
 
@@ -267,7 +265,7 @@ class QueueCounter:
         """Return `depth` with the messages that workers are skipping counted as ready.
 
         A worker with one full pool keeps claiming and returning the messages of that pool, in order to find tasks for
-        another pool. It *skips* them. Such messages still wait for a slot, and they can be the whole queue.
+        another pool. Such skipped messages still wait for a slot, and they can be the whole queue.
         """
         skipped = [each.skipped for each in holdings]
         if not any(skipped):
@@ -276,8 +274,8 @@ class QueueCounter:
             return replace(depth, ready=max(depth.ready, *skipped))  # workers skip the same messages in turn
         # The broker counts a skipped message as claimed, but its worker leaves it out of `Holding.claimed`.
         unreported = max(0, depth.claimed - sum(each.claimed for each in holdings))
-        held = min(sum(skipped), unreported)
-        return replace(depth, ready=depth.ready + held, claimed=depth.claimed - held)
+        waiting = min(sum(skipped), unreported)
+        return replace(depth, ready=depth.ready + waiting, claimed=depth.claimed - waiting)
 
     def age(self, counts: QueueCounts) -> ReadyAge | None:
         """Return the age of a queue's oldest ready task, or None if the broker has no view inside a queue.
@@ -380,7 +378,7 @@ class QueueCounter:
         policies = self._policies() if messages else {}
         paused = known_pauses(lambda _feature: self._store()) if messages else ()
         for message in messages:
-            # A kept lane has durable tasks that still hold their places under the limits, so no limit blocks them.
+            # A kept lane has durable tasks that still hold their permits under the limits, so no limit blocks them.
             if is_kept_lane(message.lane) and message.task not in paused:
                 continue
 
@@ -422,10 +420,10 @@ class _LimitGate:
         for bucket in buckets:
             self._starts[bucket.id] -= count
         if any(lane.name in lanes_of_holders(bucket.kept, self._now) for bucket in buckets):
-            count = max(1, count)  # an interrupted durable task has its place, and needs only a worker
+            count = max(1, count)  # an interrupted durable task has its permit, and needs only a worker
         # A task was blocked at least until its limit granted the last start, and for the interval that followed.
-        turns_at = [each.record.last_at + each.limit.interval_s for each in buckets if each.record.last_at]
-        return _OpenLane(count, first, max(turns_at, default=0.0))
+        tokens_at = [each.record.last_at + each.limit.interval_s for each in buckets if each.record.last_at]
+        return _OpenLane(count, first, max(tokens_at, default=0.0))
 
 
 def _has_worker_rate(message: Message, limits: TaskLimits) -> bool:
@@ -438,8 +436,8 @@ def _starts_allowed(bucket: StoredBucket, now: float) -> float:
     limit = bucket.limit
     if is_used_up(limit, bucket.record, now):
         return 0
-    turns = max(1, _RATE_AHEAD_S // limit.interval_s) if limit.interval_s else inf
-    return min(turns, free_permits(limit, bucket.record))
+    tokens = max(1, _RATE_AHEAD_S // limit.interval_s) if limit.interval_s else inf
+    return min(tokens, free_permits(limit, bucket.record))
 
 
 def _is_open(lane: str, split: _LaneSplit) -> bool:

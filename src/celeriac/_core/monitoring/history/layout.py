@@ -1,9 +1,8 @@
 """The layout of the task history in a `SortedStore`.
 
-Runs are stored in segments. A segment holds runs of one worker with the same name, state and queue that ended at about
-the same time, so that a busy worker writes a few keys for hundreds of runs. Each key is ``term NUL suffix``. The suffix
-identifies a segment and starts with the time of its last run, so each term lists its segments in the order of time.
-A *term* is thus the name of one list, such as that of all segments of one task. These are the terms:
+Runs are stored in segments, so that a busy worker writes a few keys for hundreds of runs. Each key is
+``term NUL suffix``. The suffix identifies a segment and starts with the time of its last run, so each term lists its
+segments in the order of time. These are the terms:
 
 - `ALL` lists every segment. Its value is a `SegmentHead`.
 - `DATA` has the compressed runs.
@@ -91,7 +90,8 @@ def _term(*parts: str) -> bytes:
 def filter_terms(name: str | None, state: str | None, queue: str | None) -> list[bytes]:
     r"""Return the index terms for these values, starting with the one that probably lists the fewest segments.
 
-    For the failures of ``shop.pay`` they are ``b"s\x01FAILURE\x01shop.pay"``, ``b"s\x01FAILURE"`` and ``b"n\x01shop.pay"``.
+    For the failures of ``shop.pay`` they are ``b"s\x01FAILURE\x01shop.pay"``, ``b"s\x01FAILURE"`` and
+    ``b"n\x01shop.pay"``.
     """
     terms = [_term(kind, value) for kind, value in (("n", name), ("q", queue)) if value]
     # Most runs succeed, so the term of that state comes last, and that of any other state first.
@@ -119,9 +119,9 @@ def id_term(task_id: str) -> bytes:
     return _term("i", _id_prefix(task_id))
 
 
-def activity_term(step_s: int) -> bytes:
+def activity_term(interval_s: int) -> bytes:
     """Return the term of the activity in intervals of this length."""
-    return b"c%d" % step_s
+    return b"c%d" % interval_s
 
 
 def encode_segment(runs: Sequence[TaskRun]) -> dict[bytes, bytes]:

@@ -5,9 +5,8 @@
 | `anonymous_file` | memfd | a temporary file without a name |
 | `lock_range` | an open file description (OFD) lock on the range | `flock` on one file for each unit of the range |
 
-A range is counted in *units*, which are blocks of a size that the caller chooses. The lock file of unit 3 is
-``PATH.3``. Ordinary POSIX range locks are not used, because a process loses them when it closes any descriptor of the
-file.
+The lock file of unit 3 is ``PATH.3``. Ordinary POSIX range locks are not used, because a process loses them when it
+closes any descriptor of the file.
 """
 
 from __future__ import annotations
@@ -86,21 +85,21 @@ def lock_range(fd: int, path: str, units: range, unit_bytes: int) -> list[int] |
     Returns:
         Further descriptors to close together with `fd`, or None if a part of the range is already locked.
     """
-    held: list[int] = []
+    locked: list[int] = []
     try:
         if IS_LINUX:
             fcntl.fcntl(fd, _F_OFD_SETLK, _range_lock(units, unit_bytes))
         else:
             for unit in units:
-                held.append(os.open(f"{path}.{unit}", os.O_RDWR | os.O_CREAT, 0o666))
-                fcntl.flock(held[-1], fcntl.LOCK_EX | fcntl.LOCK_NB)
+                locked.append(os.open(f"{path}.{unit}", os.O_RDWR | os.O_CREAT, 0o666))
+                fcntl.flock(locked[-1], fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as exc:
-        for descriptor in held:
+        for descriptor in locked:
             os.close(descriptor)
         if isinstance(exc, BlockingIOError) or (IS_LINUX and isinstance(exc, PermissionError)):
             return None
         raise
-    return held
+    return locked
 
 
 def is_range_locked(fd: int, path: str, units: range, unit_bytes: int) -> bool:

@@ -2,8 +2,7 @@
 
 Locks are mandatory on Windows: other processes can neither read nor write a locked range. Our locks are only meant to
 exclude other locks, so they are placed on bytes far beyond the end of the file, where there is no data. One such byte
-stands for the whole file. Each byte after it stands for one *unit*: a block of the file, of a size that the caller of
-`lock_range` chooses.
+stands for the whole file. Each byte after it stands for one lock unit.
 
 The Windows API is called directly, because `msvcrt.locking` has no shared locks, and depends on the file position.
 """
@@ -114,7 +113,7 @@ def open_or_create(path: str | os.PathLike[str], mode: int = 0o666, *, follow_sy
 def open_for_appending(path: str) -> int:
     """Open or create a file that several processes append to and that may be renamed, and return its descriptor."""
     # With O_APPEND, Windows seeks and then writes, so two processes would overwrite each other's lines. A handle that
-    # has only the right to append does both in one step.
+    # has only the right to append does both in one operation.
     handle = _kernel32.CreateFileW(path, _APPEND_ONLY, _SHARE_ALL, None, _OPEN_ALWAYS, 0, None)
     if handle == wintypes.HANDLE(-1).value:
         raise ctypes.WinError(ctypes.get_last_error())
