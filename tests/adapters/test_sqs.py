@@ -67,7 +67,7 @@ def test_the_lane_is_the_group_on_a_standard_queue_also_after_a_release(system, 
         broker.publish([message("a", queue, lane="fair:a", properties=properties)])
         for verdict in (Requeue(), Ack()):
             (got,) = eventually(lambda: broker.take([queue], 1, 0.1))
-            assert (broker._claims[got.receipt.key].received.handle.group, got.message.lane) == (group, "")
+            assert (broker._delivered[got.receipt.key].received.handle.group, got.message.lane) == (group, "")
             broker.settle([Settlement(got.receipt, verdict)])
 
 

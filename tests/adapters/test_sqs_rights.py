@@ -106,7 +106,7 @@ def test_a_delayed_message_that_may_not_be_copied_stays_in_the_worker(tmp_path):
         due_at = time.time() + 2
         owner.publish([message("a", "q", eta_at=due_at)])
         got = broker.take(["q"], 1, 0.0)
-        broker._return_undelivered(-3600.0)
+        broker._requeue_overdue(-3600.0)
         (delivery,) = got or eventually(lambda: broker.take(["q"], 1, 0.1))
         assert time.time() >= due_at
         assert not delivery.redelivered

@@ -116,7 +116,7 @@ class TokenRules(Rules):
 
 class NoDoubtRecorded(Rules):
     def judge_copy(self, recorded: DedupRecord | None, request: DedupRequest) -> DedupResult:
-        return dedupe.judge_copy(recorded, request._replace(is_suspect=False))
+        return dedupe.judge_copy(recorded, request._replace(maybe_started=False))
 
 
 class NoAliases(Rules):
@@ -158,11 +158,11 @@ def request(name: str, message: Message = MESSAGE, **facts: bool) -> DedupReques
 
 def fates(store: StateStore, requests: Sequence[DedupRequest]) -> list[str]:
     def fate(asked: DedupRequest, result: DedupResult) -> str:
-        if dedupe.is_superseded(asked.copy, result.claim.copy):
+        if dedupe.is_superseded(asked.copy, result.record.copy):
             return "discarded"
         return "marked" if result.is_repeat else "runs"
 
-    return list(map(fate, requests, Deduplicator(store).claim(requests)))
+    return list(map(fate, requests, Deduplicator(store).deduplicate(requests)))
 
 
 @pytest.mark.parametrize(
@@ -171,14 +171,14 @@ def fates(store: StateStore, requests: Sequence[DedupRequest]) -> list[str]:
         (request("r:1:a"), request("r:0:"), "discarded"),
         (request("r:1:a"), request("r:1:b"), "discarded"),
         (request("r:1:a"), request("r:2:b"), "runs"),
-        (request("r:0:", is_suspect=True), request("r:1:a"), "marked"),
+        (request("r:0:", maybe_started=True), request("r:1:a"), "marked"),
         (request("r:0:"), request("r:0:"), "marked"),
         (request("r:1:a"), request("r:1:a", was_requeued_here=True), "runs"),
-        (request("r:1:a", is_suspect=True), request("r:1:a", was_requeued_here=True), "marked"),
-        (request("r:1:a", is_suspect=True), request("s:0:"), "runs"),
+        (request("r:1:a", maybe_started=True), request("r:1:a", was_requeued_here=True), "marked"),
+        (request("r:1:a", maybe_started=True), request("s:0:"), "runs"),
         (request("_r:1:a"), request("_r:1:b"), "discarded"),
         (request("_r:5:a"), request("_s:1:b"), "runs"),
-        (request("", is_suspect=True), request("_s:1:b"), "marked"),
+        (request("", maybe_started=True), request("_s:1:b"), "marked"),
     ],
 )
 def test_the_fate_of_a_second_claim(
@@ -188,7 +188,7 @@ def test_the_fate_of_a_second_claim(
 
 
 def test_a_doubt_marks_only_the_next_call_that_reuses_a_task_id(store: StateStore) -> None:
-    requests = [request("", is_suspect=True), request("_r:1:a"), request("_r:2:b"), request("_s:1:c")]
+    requests = [request("", maybe_started=True), request("_r:1:a"), request("_r:2:b"), request("_s:1:c")]
     assert fates(store, requests) == ["runs", "marked", "runs", "runs"]
 
 

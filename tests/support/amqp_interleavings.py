@@ -35,9 +35,9 @@ class Stored(NamedTuple):
     task: str
     name: str
     history: int = 0
-    is_suspect: bool = False
+    maybe_started: bool = False
     was_requeued: bool = False
-    was_held: bool = False
+    was_in_hold_queue: bool = False
     was_forwarded: bool = False
 
 
@@ -52,7 +52,7 @@ class Held(NamedTuple):
     phase: str
     """One of claim, ready, recording, recorded, running, ack and gone. In the last two it has left the table."""
     history: int = 0
-    is_suspect: bool = False
+    maybe_started: bool = False
     was_requeued_here: bool = False
     is_unacked: bool = True
     """Whether the server still has the message for this delivery. After a lost connection, the worker may not know."""
@@ -70,7 +70,7 @@ class Held(NamedTuple):
         return self.phase not in ("ack", "gone")
 
     def with_relay(self) -> Held:
-        copy = Stored(self.message.task, "", self.history, self.is_suspect)
+        copy = Stored(self.message.task, "", self.history, self.maybe_started)
         return self._replace(relay="wanted", relayed=copy, is_relayed_unclaimed=self.phase == "claim")
 
     def without_relay(self) -> Held:
@@ -117,11 +117,11 @@ class Rules:
 
     def claim(self, store: dict[Any, Any], worker: Worker, held: Held) -> tuple[bool, bool]:
         """Update the store, and return whether the delivery is discarded and whether it is a repeat."""
-        request = DedupRequest(_MESSAGES[held.message.task], held.copy, held.is_suspect, held.was_requeued_here)
+        request = DedupRequest(_MESSAGES[held.message.task], held.copy, held.maybe_started, held.was_requeued_here)
         key = dedupe.dedup_key(request)
         result = self.judge_copy(store.get(key), request)
-        store[key] = result.claim
-        return dedupe.is_superseded(held.copy, result.claim.copy), result.is_repeat
+        store[key] = result.record
+        return dedupe.is_superseded(held.copy, result.record.copy), result.is_repeat
 
     def name_copy(self, store: dict[Any, Any], worker: Worker, held: Held, *, is_unclaimed: bool) -> str:
         """Return the name of a copy, or an empty string if none may be made."""
@@ -289,15 +289,15 @@ class Search:
         was_requeued_here = message.was_requeued and message.name in worker.requeued
         if was_requeued_here:
             world = _with_worker(world, requeued=_minus(worker.requeued, message.name))
-        was_held = message.was_held or is_from_hold_queue
+        was_in_hold_queue = message.was_in_hold_queue or is_from_hold_queue
         returns = int(message.was_requeued and not was_requeued_here)
         needs_dedup = self._rules.needs_dedup(
-            message.name, was_delivered=message.was_requeued or was_held, was_forwarded=message.was_forwarded
+            message.name, was_delivered=message.was_requeued or was_in_hold_queue, was_forwarded=message.was_forwarded
         )
         held = arrived._replace(
             phase="claim" if needs_dedup else "ready",
-            history=min(history_after(DeliveryMarks(history=message.history), was_held, returns), _MARKED),
-            is_suspect=message.is_suspect or was_held or returns > 0,
+            history=min(history_after(DeliveryMarks(history=message.history), was_in_hold_queue, returns), _MARKED),
+            maybe_started=message.maybe_started or was_in_hold_queue or returns > 0,
             was_requeued_here=was_requeued_here,
             follows_a_start=not needs_dedup and message.task in world.started,
         )
@@ -310,7 +310,7 @@ class Search:
             yield "notice the loss of", world
         if held.phase == "claim":
             yield from self._claim(world, held, "ready")
-        elif held.phase == "ready" and held.is_suspect:
+        elif held.phase == "ready" and held.maybe_started:
             yield from self._record_start(world, held)
         elif held.phase == "recording" and not held.relay:
             yield from self._claim(world, held, "recorded")
@@ -333,10 +333,10 @@ class Search:
         history = held.history or _MARKED * is_repeat
         follows_a_start = not history and held.message.task in world.started
         claimed = held._replace(phase=next_phase, history=history, follows_a_start=follows_a_start)
-        claimed = claimed._replace(is_suspect=held.is_suspect or (is_repeat and held.was_requeued_here))
+        claimed = claimed._replace(maybe_started=held.maybe_started or (is_repeat and held.was_requeued_here))
         yield "claim", _holding(world, claimed)
         if self._may_fail(world):
-            # A suspect whose start cannot be recorded runs anyway.
+            # A maybe-started message whose start cannot be recorded runs anyway.
             unanswered = held._replace(phase="recorded") if held.phase == "recording" else held
             yield "lose the answer to the claim of", _holding(_fault(world), unanswered)
 
@@ -390,21 +390,21 @@ class Search:
         if not world.moves_left or held.phase not in ("ready", "running"):
             return
         world = world._replace(moves_left=world.moves_left - 1)
-        is_unchanged = held.phase == "ready" and (held.is_suspect or held.history == held.message.history)
+        is_unchanged = held.phase == "ready" and (held.maybe_started or held.history == held.message.history)
         if is_unchanged and held.is_unacked and not held.is_from_hold_queue:
             requeued = world._replace(queue=_plus(world.queue, held.message._replace(was_requeued=True)))
-            if not held.is_suspect:
+            if not held.maybe_started:
                 requeued = _with_worker(requeued, requeued=_plus(world.worker.requeued, held.message.name))
             yield "requeue", _holding(requeued, held._replace(phase="gone", is_unacked=False))
         world, name = self._name_copy(world, held)
         if not name:
             return
         history = _MARKED if held.phase == "running" else held.history
-        world = world._replace(queue=_plus(world.queue, Stored(held.message.task, name, history, held.is_suspect)))
+        world = world._replace(queue=_plus(world.queue, Stored(held.message.task, name, history, held.maybe_started)))
         yield "return a copy of", _holding(world, held._replace(phase="ack"))
         if self._may_fail(world):
             # As `DeliveryDispatcher.offer`.
-            doubted = held._replace(phase="claim", history=_MARKED, is_suspect=True)
+            doubted = held._replace(phase="claim", history=_MARKED, maybe_started=True)
             yield "lose the confirm for the copy of", _holding(_fault(world), doubted)
 
     def _name_copy(self, world: World, held: Held, *, is_unclaimed: bool = False) -> tuple[World, str]:
@@ -434,7 +434,7 @@ class Search:
 
 
 def _expired(message: Stored) -> Stored:
-    return message._replace(was_requeued=False, was_held=True, was_forwarded=True)
+    return message._replace(was_requeued=False, was_in_hold_queue=True, was_forwarded=True)
 
 
 def _way_to(world: World, came_from: dict[World, tuple[World, str] | None]) -> list[str]:

@@ -55,7 +55,7 @@ _NO_PARKING = (
     "queues and front queues also need permissions on ^celeriac\\., to count crashes and to outlast consumer_timeout"
 )
 _NO_QUEUE = (
-    "delayed tasks are due for queue %s, which does not exist or is on a lost node. They wait in %s until it is back; "
+    "delayed tasks are due for queue %s, which does not exist or is on a lost server. They wait in %s until it is back; "
     "`celeriac queues dead` shows them"
 )
 _UNPARK_INTERVAL_S = 60.0
@@ -82,7 +82,7 @@ class BrokerComponents(Protocol):
         """Return the queues that this broker object has used."""
         ...
 
-    def held(self, queue: str | None = None) -> Sequence[PeekedMessage]:
+    def unacked(self, queue: str | None = None) -> Sequence[PeekedMessage]:
         """Return the unsettled deliveries of this broker object."""
         ...
 
@@ -146,7 +146,7 @@ class AmqpAdmin(BrokerAdmin):
         has_parked = PARKED in counts and counts[PARKED].messages > 0
         parked = self._count_parked() if has_parked else Counter[str]()
 
-        held = Counter(each.message.queue for each in self._broker.held())
+        unacked = Counter(each.message.queue for each in self._broker.unacked())
         paused = self._broker.state.paused(names)
 
         found: list[Depth] = []
@@ -161,7 +161,7 @@ class AmqpAdmin(BrokerAdmin):
                     # A task is overdue if it is due and no worker has received it, so it is either ready in the queue
                     # or has been refused. Any ready message may be such a task, so all of them are subtracted.
                     delayed=max(0, self._broker.refused.count_overdue(name) - ready_count),
-                    claimed=held[name],
+                    claimed=unacked[name],
                     dead=0 if dead is None else dead.messages,
                     parked=parked[self._server_name(name)],
                     paused=name in paused,
@@ -213,7 +213,7 @@ class AmqpAdmin(BrokerAdmin):
             for message, marks, _, _ in self._browser.waiting(self._server_name(queue), limit):
                 views.append(PeekedMessage(message, "ready", None, marks.attempts, marks.crashes))
         if limit > len(views) and state in {None, "claimed"}:
-            views += self._broker.held(queue)[: limit - len(views)]
+            views += self._broker.unacked(queue)[: limit - len(views)]
         return views
 
     def dead(self, queue: str | None, limit: int) -> list[DeadLetter]:

@@ -1,7 +1,7 @@
 """The ``amqp://`` result backend: one RabbitMQ queue per result, whose last message is the value.
 
 A message can only be read by taking it. Each operation therefore locks the queue by becoming its exclusive consumer,
-and ends by closing its channel, which requeues the value and releases the lock in one step, also after a crash.
+and ends by closing its channel, which requeues the value and releases the lock at once, also after a crash.
 """
 
 from __future__ import annotations
@@ -209,8 +209,8 @@ class AmqpBackend(AtomicKeyValueBackend):
         """Call `act` with the number of messages when the queue is not locked. Return None if there is no queue.
 
         A missing queue is created with the arguments `wanted`, unless they are None. An existing queue may have been
-        created with another lifetime, and the server then refuses `wanted`. In that case the next turn only reads the
-        counts, and if the queue has vanished by then, the turn after that declares it with `wanted` again.
+        created with another lifetime, and the server then refuses `wanted`. In that case the next attempt only reads
+        the counts, and if the queue has vanished by then, the attempt after that declares it with `wanted` again.
         """
         arguments = wanted
         backoff = Backoff(0.002, 0.05)

@@ -93,7 +93,7 @@ _ACK_SYNC_S = 2.0
 killed.
 """
 _CLUSTER_VERSION = (3, 12)
-"""The oldest version on which hold queues are known to keep forwarding their messages after the loss of a node."""
+"""The oldest version on which hold queues are known to keep forwarding their messages after the loss of a server."""
 _DAY_S = 86400.0
 _NUMBERS_MAX = 9
 """The highest numeric priority that every broker supports."""
@@ -105,7 +105,7 @@ class AmqpBroker(Broker):
     `celeriac.adapters.registry` creates it for an AMQP URL. It is thread-safe.
 
     Args:
-        url: The broker URL. Separate the nodes of a cluster with semicolons.
+        url: The broker URL. Separate the servers of a cluster with semicolons.
         options: The connection options of `AmqpAddress`, and:
 
             - ``amqp_relay_s``, ``amqp_hold_ttl_s``: the timing of hold queues, in seconds.
@@ -261,7 +261,7 @@ class AmqpBroker(Broker):
     # ---------------------------------------------------------------- identity
 
     def default_identity(self) -> str:
-        """Return the cluster's name and the virtual host. Unless a name is configured, each node reports its own."""
+        """Return the cluster's name and the virtual host. Unless a name is configured, each server reports its own."""
         self.consume_connection.open()
         return f"{self.consume_connection.server.get('cluster_name', '')}/{self.address.vhost}"
 
@@ -306,7 +306,7 @@ class AmqpBroker(Broker):
         self._unconfirmed.flush()
         self._node.stop()
         if self.consume_connection.is_open:
-            # First acknowledge messages that must not run again, then release those that should not be marked as
+            # First acknowledge messages that must not run again, then requeue those that should not be marked as
             # redelivered.
             with suppress(*STORE_ERRORS):
                 self._relay.await_moved(_ACK_SYNC_S)
@@ -359,7 +359,7 @@ class AmqpBroker(Broker):
         self._check_open()
         with self._table.lock:
             found = [self._table.find(receipt) for receipt, _ in follow_ups]
-        first_attempts = (held is None or not held.has_tried_follow_ups for held in found)
+        first_attempts = (unacked is None or not unacked.has_tried_follow_ups for unacked in found)
         is_shared = self._deduplicator.can_dedup and all(first_attempts)
         # Each element is one publish: of the follow-ups of all deliveries, or of those of a single one.
         publishes = [follow_ups] if is_shared else [[one] for one in follow_ups]
@@ -368,12 +368,12 @@ class AmqpBroker(Broker):
             parents: list[tuple[UnackedDelivery, list[Message]]] = []
             with self._table.lock:
                 for receipt, messages in some:
-                    held = self._table.find(receipt)
-                    if held is None:
+                    unacked = self._table.find(receipt)
+                    if unacked is None:
                         # The receipt is stale, so its follow-ups are dropped.
                         messages.clear()
                     else:
-                        parents.append((held, messages))
+                        parents.append((unacked, messages))
 
             published = [message for _, messages in parents for message in messages]
             self._copies.publish_follow_ups(parents)
@@ -397,8 +397,8 @@ class AmqpBroker(Broker):
         if not queues or limit <= 0:
             return ()
         deadline = time.monotonic() + wait_s
-        held = self._node.take(queues, limit, deadline, lambda: not self._is_open)
-        return self._deliveries(held) if held else ()
+        unacked = self._node.take(queues, limit, deadline, lambda: not self._is_open)
+        return self._deliveries(unacked) if unacked else ()
 
     def stop_consuming(self, queues: Sequence[str]) -> None:
         """Cancel the consumers of these queues. What has arrived but was not taken returns in the background."""
@@ -413,17 +413,17 @@ class AmqpBroker(Broker):
         """Return the round-trip time to the server, in seconds."""
         return self.consume_connection.round_trip_s
 
-    def _deliveries(self, held: Sequence[UnackedDelivery]) -> list[Delivery]:
+    def _deliveries(self, unacked: Sequence[UnackedDelivery]) -> list[Delivery]:
         """Convert the entries of the table of held deliveries to `Delivery` objects, and mark the cancelled ones."""
         revoked_at: dict[str, float] = {}
         if self.state.has_store:
             try:
-                revoked_at = self.state.known_cancelled([one.message for one in held])
+                revoked_at = self.state.known_cancelled([one.message for one in unacked])
             except BaseException:
                 # The caller gets none of the deliveries. They go back, in order, to the front of the deliveries that
                 # are ready in this process, so that the next `take` returns them.
                 with self._table.lock:
-                    for one in reversed(held):
+                    for one in reversed(unacked):
                         one.is_handed_out = False
                         one.consumer.feed.ready.appendleft(one)
                 raise
@@ -440,18 +440,18 @@ class AmqpBroker(Broker):
                 one.crashes,
                 one.redelivered,
                 is_cancelled,
-                one.is_suspect,
+                one.maybe_started,
                 one.history,
                 stored_at,
                 one.head,
             )
-            for one in held
+            for one in unacked
         ]
         return [with_revocations(delivery, revoked_at) for delivery in deliveries] if revoked_at else deliveries
 
-    def _await_copies(self, held: Sequence[UnackedDelivery]) -> None:
+    def _await_copies(self, unacked: Sequence[UnackedDelivery]) -> None:
         with self.consume_connection.reading_here(), suppress(*STORE_ERRORS):
-            self._relay.await_copies(held, _COPY_S)
+            self._relay.await_copies(unacked, _COPY_S)
             self._push.flush_acks()
 
     def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
@@ -481,8 +481,8 @@ class AmqpBroker(Broker):
     def unacked_message(self, receipt: Receipt) -> Message | None:
         """Return the message of a delivery with the server's name of its queue, or None if it is no longer held."""
         with self._table.lock:
-            held = self._table.find(receipt)
-        return None if held is None else held.message_in_task_queue
+            unacked = self._table.find(receipt)
+        return None if unacked is None else unacked.message_in_task_queue
 
     @shielded
     def publish_again(self, letters: list[DeadLetter]) -> None:
@@ -492,12 +492,12 @@ class AmqpBroker(Broker):
 
     # ---------------------------------------------------------------- used by AmqpAdmin
 
-    def held(self, queue: str | None = None) -> Sequence[PeekedMessage]:
+    def unacked(self, queue: str | None = None) -> Sequence[PeekedMessage]:
         """Return the unsettled deliveries that this object has handed out, in the form that `peek` reports."""
         with self._table.lock:
             return [
                 PeekedMessage(one.message, "claimed", None, one.attempt, one.crashes)
-                for one in self._table.held.values()
+                for one in self._table.deliveries.values()
                 if one.is_handed_out and queue in (None, one.message.queue)
             ]
 
@@ -523,15 +523,15 @@ class AmqpBroker(Broker):
         self._node.report_running(keys)
 
     def record_start(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
-        """Mark suspects as running before they start, so that each counts a crash if this process dies.
+        """Mark maybe-started deliveries as running before they start, so that each counts a crash if this process dies.
 
         Returns:
             The receipts that are no longer held.
         """
         self._process_closed_channels()
         with self._table.lock:
-            suspects = [held for held in map(self._table.find, receipts) if held is not None]
-        self._node.record_start(suspects)
+            deliveries = [unacked for unacked in map(self._table.find, receipts) if unacked is not None]
+        self._node.record_start(deliveries)
         return self.stale_receipts(receipts)
 
     def flush_acks(self) -> None:
@@ -566,7 +566,7 @@ class AmqpBroker(Broker):
         version = server_version(self.consume_connection.server or self.publish_connection.server)
         if len(self.address.endpoints) > 1 and version and version < _CLUSTER_VERSION:
             notices.append(
-                "in a cluster of RabbitMQ before 3.12, the long and delayed tasks of a lost node may wait until it "
+                "in a cluster of RabbitMQ before 3.12, the long and delayed tasks of a lost server may wait until it "
                 "returns; upgrade to RabbitMQ 4"
             )
         return notices

@@ -116,12 +116,12 @@ class QueueBrowser:
         """Lets one thread of this process read at a time. `_browse_exclusively` keeps other processes out."""
         self._is_exiting = False
         self._count_lock = threading.Lock()
-        """Guards the declarer and the two sets below."""
+        """Protects the declarer and the two sets below."""
         self._declarer = Declarer(connection)
         self._existing: set[str] = set()
         """Queues that existed when they were last counted."""
         self._missing: set[str] = set()
-        """Queues that did not exist then. A queue on a lost node of the cluster is in neither set."""
+        """Queues that did not exist then. A queue on a lost server of the cluster is in neither set."""
 
     # ---------------------------------------------------------------- counting
 
@@ -364,8 +364,8 @@ def _task_copy(delivery: GetOk, queue: str) -> Outgoing:
         marks,
         copy=alias_of(identify(marks.copy)),
         attempts=marks.attempts + delivery_count,
-        suspect=marks.suspect or delivery_count > 0,
-        history=history_after(marks, was_held=hold_queue_owner(deaths) is not None, returns=delivery_count),
+        maybe_started=marks.maybe_started or delivery_count > 0,
+        history=history_after(marks, was_in_hold_queue=hold_queue_owner(deaths) is not None, returns=delivery_count),
     )
     routing = None
     if delivery.exchange and not delivery.exchange.startswith(celery_delays.PREFIX):

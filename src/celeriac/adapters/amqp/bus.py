@@ -184,10 +184,10 @@ def _queue_name(
     if is_for_events:
         return "", (f"{names.event_prefix}.", "")
     if exchange.kind == "direct":
-        # Only replies use a direct exchange. For ``reply.celery.pidbox/7f3a``, the owner is the requester ``7f3a``, and
+        # Only replies use a direct exchange. For ``reply.celery.pidbox/7f3a``, the requester is ``7f3a``, and
         # the fixed name is ``7f3a.reply.celery.pidbox``.
-        _, _, owner = topic.partition("/")
-        return f"{owner}.{exchange.name}", (f"{owner}.", f".{exchange.name}")
+        _, _, requester = topic.partition("/")
+        return f"{requester}.{exchange.name}", (f"{requester}.", f".{exchange.name}")
     return "", ("", f".{exchange.name}")
 
 
@@ -258,7 +258,7 @@ class AmqpBus(Bus):
         _buses.add(self)
 
     def _reset_state(self) -> None:
-        # Guards the attributes below and the order of published messages.
+        # Protects the attributes below and the order of published messages.
         self._send_lock = new_connection_lock(lambda: self._publish_connection.peer)
         self._channel: AmqpChannel | None = None
         self._declared: set[str] = set()
@@ -323,7 +323,7 @@ class AmqpBus(Bus):
             )
 
         # This loops at most twice. A refused declaration closes the channel and marks the exchange as undeclarable, so
-        # the second turn only opens another channel.
+        # the second attempt only opens another channel.
         while True:
             channel = self._channel
             if channel is None or not channel.is_open:
@@ -413,7 +413,7 @@ class _BusSubscription:
         self._buffer: deque[Deliver] = deque()
         self._bytes = 0
         self._buffer_lock = threading.RLock()
-        """Guards the buffer and its byte count. Held only briefly."""
+        """Protects the buffer and its byte count. Held only briefly."""
         self._lost = 0
         """The number of messages dropped from the full buffer since the last warning."""
         self._wakeup: PendingReply | None = None
@@ -516,7 +516,7 @@ class _BusSubscription:
         elif isinstance(event, ChannelEnded):
             self._error = event.error
         else:
-            # The server cancelled the consumer: the queue was deleted, or its node is down.
+            # The server cancelled the consumer: the queue was deleted, or its server is down.
             self._error = connection_error(
                 f"{self._connection.peer} has deleted the queue of a subscription", maybe_done=False
             )

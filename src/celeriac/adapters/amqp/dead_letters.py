@@ -176,7 +176,7 @@ def revived_message(letter: StoredDeadLetter) -> Outgoing:
         marks,
         crashes=0,
         running=False,
-        suspect=False,
+        maybe_started=False,
         copy=next_copy(identify(marks.copy)),
     )
     return Outgoing("", letter.queue, copy_properties(letter.header, fresh), letter.body)

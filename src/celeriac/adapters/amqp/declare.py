@@ -450,8 +450,8 @@ class Declarer:
     def _declare_or_adopt(self, wanted: DeclareQueue) -> DeclareQueue:
         """Declare one queue and return its actual declaration, which may differ if the queue already existed.
 
-        The server refuses a declaration that differs from the existing queue, and names one difference. Each turn of
-        the loop corrects that one, until the declaration is accepted. Raises as `declare_queues`.
+        The server refuses a declaration that differs from the existing queue, and names one difference. Each iteration
+        of the loop corrects that one, until the declaration is accepted. Raises as `declare_queues`.
         """
         declaration = wanted
         for _ in range(_DIFFERENCES_MAX):
@@ -504,7 +504,7 @@ class Declarer:
             log.warning(
                 "the server refused a declaration; the queue is used without it: %s",
                 refused,
-                extra={"action": "queue.unbound", "step": repr(declaration)},
+                extra={"action": "queue.unbound", "declaration": repr(declaration)},
             )
 
 

@@ -65,7 +65,7 @@ from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.state import StateStore
 
 _KEEP_S = 86400.0
-"""How long a claim is kept. A duplicate that arrives later runs again."""
+"""How long a dedup record is kept. A duplicate that arrives later runs again."""
 _TRIES_MAX = 8
 """The limit on compare-and-set attempts. Each failure means that another process succeeded."""
 _NONCE_CHARS = 12
@@ -107,11 +107,11 @@ class DedupRecord(NamedTuple):
     is_in_doubt: bool
     """Whether the task may start, or may have started, without a later copy of the message showing that start.
 
-    A copy that is claimed after such a record is marked as a possible repeat.
+    A copy that is taken after such a record is marked as a possible repeat.
     """
 
     def value(self) -> bytes:
-        """Return the stored format, such as ``60e4bec8e349:1:5512b64b7066?`` for a claim that is in doubt."""
+        """Return the stored format, such as ``60e4bec8e349:1:5512b64b7066?`` for a record that is in doubt."""
         return self.copy.text().encode("ascii") + _IN_DOUBT * self.is_in_doubt
 
 
@@ -121,15 +121,15 @@ class DedupRequest(NamedTuple):
     message: Message
     """With the server's name of its queue, as an exchange may route a message to several."""
     copy: CopyId
-    is_suspect: bool = False
+    maybe_started: bool = False
     was_requeued_here: bool = False
-    """Whether this process has requeued it unstarted, which explains an earlier claim on the same copy."""
+    """Whether this process has requeued it unstarted, which explains an earlier record of the same copy."""
 
 
 class DedupResult(NamedTuple):
     """The answer to a `DedupRequest`."""
 
-    claim: DedupRecord
+    record: DedupRecord
     """The record afterwards. If it names another copy, the delivery is discarded."""
     is_repeat: bool = False
     """Whether the task may have been started from another message."""
@@ -144,21 +144,21 @@ def is_superseded(copy: CopyId, taken: CopyId) -> bool:
 
 
 def judge_copy(recorded: DedupRecord | None, request: DedupRequest) -> DedupResult:
-    """Decide a claim, given the record in the store.
+    """Decide whether a delivery runs, given the record in the store.
 
-    The first claim on a message succeeds, and a superseded copy leaves the record as it is. Any other copy takes the
-    record over. It is a possible repeat if the record is in doubt, or if this very copy was claimed before and this
+    The first copy of a message is recorded, and a superseded copy leaves the record as it is. Any other copy takes the
+    record over. It is a possible repeat if the record is in doubt, or if this very copy was recorded before and this
     process has not requeued it since.
     """
     copy = request.copy
     if recorded is None:
-        return DedupResult(DedupRecord(copy, request.is_suspect))
+        return DedupResult(DedupRecord(copy, request.maybe_started))
     if is_superseded(copy, recorded.copy):
         return DedupResult(recorded)
     is_delivered_twice = recorded.copy == copy and not request.was_requeued_here
     is_repeat = recorded.is_in_doubt or is_delivered_twice
     # A doubt is not passed on under another root, or it would mark every later call that reuses the task id.
-    is_in_doubt = request.is_suspect or (is_repeat and recorded.copy.root == copy.root)
+    is_in_doubt = request.maybe_started or (is_repeat and recorded.copy.root == copy.root)
     return DedupResult(DedupRecord(copy, is_in_doubt), is_repeat)
 
 
@@ -217,7 +217,7 @@ def next_copy(copy: CopyId) -> str:
 
 
 def alias_of(copy: CopyId) -> str:
-    """Return a unique name with the same identity, for moving a possible duplicate that has not been claimed.
+    """Return a unique name with the same identity, for moving a possible duplicate that has no dedup record.
 
     The alias is the name with a random suffix, which `parse_copy_id` ignores. `next_copy` would be wrong here: if the
     message is a duplicate, its copy would have a later generation than the copy that has already run, and run again.
@@ -276,10 +276,10 @@ def _nonce() -> str:
 
 
 class Deduplicator:
-    """A registry of claims on messages that may have duplicates. Thread-safe.
+    """The dedup records of messages that may have duplicates. Thread-safe.
 
     Args:
-        store: The state store. Without one, nothing is claimed and every message runs.
+        store: The state store. Without one, nothing is recorded and every message runs.
     """
 
     def __init__(self, store: StateStore | None) -> None:
@@ -292,7 +292,7 @@ class Deduplicator:
 
     @property
     def is_store_down(self) -> bool:
-        """Whether the worker goes on without its store, so that `claim` fails."""
+        """Whether the worker goes on without its store, so that `deduplicate` fails."""
         return self._store is not None and self._store.breaker.is_down
 
     @property
@@ -300,24 +300,24 @@ class Deduplicator:
         """Whether there is a store, and it is not known to be down."""
         return self.has_store and not self.is_store_down
 
-    def claim(self, requests: Sequence[DedupRequest]) -> list[DedupResult]:
-        """Claim deliveries. Needs `has_store`. Raises a store error, after which they can be claimed again."""
+    def deduplicate(self, requests: Sequence[DedupRequest]) -> list[DedupResult]:
+        """Judge and record deliveries. Needs `has_store`. Raises a store error, after which it can be repeated."""
         store = self._store
         assert store is not None
         keys = [store.key("copies", dedup_key(request)) for request in requests]
-        # Usually no claim is recorded, so all are judged as first claims and added in one batch. Only those whose key
+        # Usually there is no record, so all are judged as first copies and added in one batch. Only those whose key
         # exists are read and judged again.
         results = [judge_copy(None, request) for request in requests]
-        entries = [(key, result.claim.value()) for key, result in zip(keys, results, strict=True)]
+        entries = [(key, result.record.value()) for key, result in zip(keys, results, strict=True)]
         added = store.add_many(entries, _KEEP_S)
         with store.session() as kv:
             for at, is_added in enumerate(added):
                 if not is_added:
-                    results[at] = _claim_again(kv, keys[at], requests[at])
+                    results[at] = _judge_again(kv, keys[at], requests[at])
         return results
 
     def withdraw(self, requests: Sequence[DedupRequest]) -> None:
-        """Replace claims by a record that supersedes nothing and marks the next copy. Needs `has_store`. Raises as `claim`."""
+        """Make records supersede nothing and mark the next copy. Needs `has_store`. Raises a store error."""
         store = self._store
         assert store is not None
         # No copy has this bare prefix as its root, so the record supersedes none. The doubt marks the next as a repeat.
@@ -325,25 +325,25 @@ class Deduplicator:
         store.set_many([(store.key("copies", dedup_key(request)), withdrawn) for request in requests], _KEEP_S)
 
 
-def _claim_again(kv: AtomicKvStore, key: str, request: DedupRequest) -> DedupResult:
-    """Claim a message that already has a claim. A malformed one is overwritten."""
+def _judge_again(kv: AtomicKvStore, key: str, request: DedupRequest) -> DedupResult:
+    """Judge a copy of a message that already has a record. A malformed one is overwritten."""
     for _ in range(_TRIES_MAX):
         (value,) = kv.get_many([key])
-        recorded = None if value is None else _parse_claim(value)
+        recorded = None if value is None else _parse_record(value)
         result = judge_copy(recorded, request)
         # A result that names another copy says that this one is superseded, and then there is nothing to write.
-        if result.claim.copy != request.copy or kv.compare_and_set(key, value, result.claim.value(), _KEEP_S):
+        if result.record.copy != request.copy or kv.compare_and_set(key, value, result.record.value(), _KEEP_S):
             return result
-    raise StoreUnavailable(f"other processes keep claiming the same message ({key[-80:]}); the claim will be retried")
+    raise StoreUnavailable(f"other processes keep taking the same message ({key[-80:]}); the check will be retried")
 
 
-def _parse_claim(value: bytes) -> DedupRecord | None:
+def _parse_record(value: bytes) -> DedupRecord | None:
     copy = parse_copy_id(value.removesuffix(_IN_DOUBT).decode("latin-1"))
     return None if copy is None else DedupRecord(copy, value.endswith(_IN_DOUBT))
 
 
 def dedup_key(request: DedupRequest) -> str:
-    """Return the name under which a delivery is claimed.
+    """Return the name of the dedup record of a delivery.
 
     ``mail:7f3a:0:0:60e4bec8e349`` has the queue, the task id, the retries, the nesting of replaced tasks and the root.
     """

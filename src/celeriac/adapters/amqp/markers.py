@@ -1,6 +1,6 @@
 """The markers of a virtual host: durable exchanges without bindings.
 
-Every node knows every exchange, and no policy or limit on queues deletes one.
+Every server knows every exchange, and no policy or limit on queues deletes one.
 """
 
 from __future__ import annotations

@@ -137,7 +137,7 @@ class RefusalWatch:
         self._count_ready = count_ready
         self._arrivals: list[Message] = []
         self._check_at = 0.0
-        self._suspected: set[str] = set()
+        self._seen_before: set[str] = set()
         """The queues that the last check found empty with overdue tasks."""
         self._warn_at: dict[str, float] = {}
 
@@ -162,12 +162,12 @@ class RefusalWatch:
         # A warning needs two checks in a row that find the queue empty with overdue tasks. At the first, another worker
         # may have just taken those tasks, and not have recorded their arrival yet.
         counts = {queue: count for queue in queues if (count := self._count_beside_empty(queue))}
-        for queue in self._suspected.intersection(counts):
+        for queue in self._seen_before.intersection(counts):
             if now >= self._warn_at.get(queue, 0.0):
                 self._warn_at[queue] = now + _WARN_EACH_S
                 extra = {"action": "amqp_due_tasks_refused", "queue": queue}
                 log.warning(_REFUSED, queue, counts[queue], delays.due_queue(queue), extra=extra)
-        self._suspected = set(counts)
+        self._seen_before = set(counts)
 
     def _count_beside_empty(self, queue: str) -> int:
         """Return the number of overdue tasks if the queue has no ready messages, and otherwise 0."""

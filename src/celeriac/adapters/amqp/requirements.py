@@ -44,7 +44,7 @@ def requirements_of(
 
     first, *others = address.endpoints
     if others:
-        found.append(Resource("queue", PROBE_QUEUE, ("configure",), "health of nodes"))
+        found.append(Resource("queue", PROBE_QUEUE, ("configure",), "health of servers"))
 
     resources = list(dict.fromkeys(found))
     patterns = [_pattern(resources, right) for right in _ALL]

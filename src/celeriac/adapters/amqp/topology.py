@@ -304,7 +304,7 @@ class AmqpTopology(Topology):
     def _try_binding_to_delays(self, known: KnownQueue, delay_s: float) -> bool:
         """Bind a queue to the delay queues if necessary, and return whether that succeeded within one timeout.
 
-        A busy server, or a cluster with a silent node, needs much longer to create quorum queues. The server goes on
+        A busy server, or a cluster with a silent server, needs much longer to create quorum queues. The server goes on
         creating them after the timeout, and sends do without them for `_SLOW_S`.
         """
         if self._is_bound_to_delays(known, delay_s):

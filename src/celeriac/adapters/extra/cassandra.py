@@ -108,12 +108,12 @@ class CassandraBackend(AtomicKeyValueBackend):
             value_bytes_max=_VALUE_BYTES_MAX,
         )
 
-    def _member(self, owner: Any, setting: str, default: str = "") -> Any:
-        """Return the attribute of the driver's class or module `owner` whose name is the value of a setting."""
+    def _member(self, namespace: Any, setting: str, default: str = "") -> Any:
+        """Return the attribute of the driver's class or module `namespace` whose name is the value of a setting."""
         name = self.options.get(setting, default)
-        if not hasattr(owner, name):
-            raise StoreMisconfigured(f"{setting}: {owner.__name__} has no {name!r}")
-        return getattr(owner, name)
+        if not hasattr(namespace, name):
+            raise StoreMisconfigured(f"{setting}: {namespace.__name__} has no {name!r}")
+        return getattr(namespace, name)
 
     def _connect(self) -> None:
         given = {"connect_timeout": self.timeout_s, "schema_metadata_enabled": False, **self._where}

@@ -75,9 +75,11 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
         if at.tls is not None:
             tls = {"ssl_context": at.tls.new_context(), "verify_certs": at.tls.verifies}
 
-        node = elastic_transport.NodeConfig(at.scheme, at.host, at.port, request_timeout=self._request_timeout_s, **tls)
+        server = elastic_transport.NodeConfig(
+            at.scheme, at.host, at.port, request_timeout=self._request_timeout_s, **tls
+        )
         self._transport = elastic_transport.Transport(
-            [node],
+            [server],
             max_retries=int(self.options.get("elasticsearch_max_retries", 3)),
             retry_on_timeout=bool(self.options.get("elasticsearch_retry_on_timeout")),
             meta_header=False,

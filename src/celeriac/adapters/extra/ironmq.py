@@ -98,7 +98,7 @@ class IronMqBroker(SimpleBroker):
         timeout = self._timeout(lease_s)
         return failed_handles(handles, lambda claim: self._on_claim("POST", queue, claim, "/touch", timeout=timeout))
 
-    def _release(self, queue: str, handles: Sequence[Any]) -> None:
+    def _requeue_unchanged(self, queue: str, handles: Sequence[Any]) -> None:
         failed_handles(handles, lambda claim: self._on_claim("POST", queue, claim, "/release"))
 
     def _count(self, queue: str) -> Depth:

@@ -5,7 +5,7 @@ The body of an SQS message is Celery's JSON envelope. Celery encodes it with bas
 A queue's *redrive policy* moves a message to a dead-letter queue after a number of receives. SQS counts every receive,
 also if the worker gives the message back although its task has not failed, for example because it has not started it.
 In that case the worker sends a copy, whose count starts anew, and deletes the original. On a FIFO queue a copy would
-lose its place in the order, so the worker keeps the message where it can. `SqsBroker._return` lists the cases.
+lose its place in the order, so the worker keeps the message where it can. `SqsBroker._requeue` lists the cases.
 
 Each message of a FIFO queue belongs to a *group*. SQS delivers a group in order, and delivers none of its further
 messages while one is claimed. On a standard queue, the group holds the *lane* of the message, the key by which tenants
@@ -322,42 +322,42 @@ class SqsBroker(LongPollBroker):
     def _attributes(self, queue: str, names: Sequence[str]) -> Any:
         return self._client(queue).get_queue_attributes(QueueUrl=self._url(queue), AttributeNames=names)["Attributes"]
 
-    # ---------------------------------------------------------------- returning messages
+    # ---------------------------------------------------------------- requeueing and burying
 
-    def _bury(self, claim: UnackedMessage, verdict: Bury) -> bool:
-        """Move a message to the queue of dead letters, or leave it to SQS. Return whether it was still held.
+    def _bury(self, unacked: UnackedMessage, verdict: Bury) -> bool:
+        """Move a message to the queue of dead letters, or requeue it unchanged. Return whether it was still held.
 
-        It is left if that queue is not among the predefined ones, or if its task has failed or rejected it and its own
-        queue has a redrive policy.
+        It is requeued if that queue is not among the predefined ones, or if its task has failed or rejected it and its
+        own queue has a redrive policy.
         """
         has_queue = not self._predefined or self._entry(PARKED_QUEUE if verdict.parked else DEAD_QUEUE)
-        if has_queue and not (verdict.by_task and self._policy(claim.source).redrives):
-            return super()._bury(claim, verdict)
-        return self._leave(claim, self._policy(claim.source).visibility_s)
+        if has_queue and not (verdict.by_task and self._policy(unacked.source).redrives):
+            return super()._bury(unacked, verdict)
+        return self._make_visible(unacked, self._policy(unacked.source).visibility_s)
 
-    def _return(self, claim: UnackedMessage, verdict: Requeue) -> bool:
-        """Release a message for a further delivery. The first case that applies decides how.
+    def _requeue(self, unacked: UnackedMessage, verdict: Requeue) -> bool:
+        """Requeue a delivered message. The first case that applies decides how.
 
-        - The task was requeued or reached its time limit, under a redrive policy: SQS delivers the message again, so
-          that the policy counts the failure.
-        - The message has no place in a FIFO group: the base class returns it.
-        - The release records nothing, and no policy would count the receive: SQS delivers the message again.
-        - Otherwise this process keeps the message, which preserves its place in the group.
+        - The task has asked for it or has reached its time limit, under a redrive policy: unchanged, so that the policy
+          counts the failure.
+        - The message has no position in a FIFO group: as a copy.
+        - There is nothing to record, and no policy would count the receive: unchanged.
+        - Otherwise in this process, which preserves its position in the group.
         """
-        if verdict.cause in {Cause.REQUEUED, Cause.TIME_LIMIT} and self._policy(claim.source).redrives:
-            return self._leave(claim, verdict.after_s)
-        if not _is_in_order(claim):
-            return super()._return(claim, verdict)
-        if verdict == Requeue() and not self._policy(claim.source).redrives:
-            return self._leave(claim, 0.0)
+        if verdict.cause in {Cause.REQUEUED, Cause.TIME_LIMIT} and self._policy(unacked.source).redrives:
+            return self._make_visible(unacked, verdict.after_s)
+        if not _is_in_order(unacked):
+            return super()._requeue(unacked, verdict)
+        if verdict == Requeue() and not self._policy(unacked.source).redrives:
+            return self._make_visible(unacked, 0.0)
 
         # A copy would go to the end of its group, so this process delivers the message again.
-        receipt = Receipt(next(self._keys), claim.receipt.attempt + 1)
-        old = claim.envelope
+        receipt = Receipt(next(self._keys), unacked.receipt.attempt + 1)
+        old = unacked.envelope
         history = after(old.history, verdict.interruption)
         kept = replace(
-            claim,
-            received=claim.received._replace(deliveries=1),  # the envelope includes the lost deliveries
+            unacked,
+            received=unacked.received._replace(deliveries=1),  # the envelope includes the lost deliveries
             envelope=old._replace(attempts=receipt.attempt, crashes=old.crashes + verdict.crashed, history=history),
             receipt=receipt,
             claimed_at=time.monotonic(),
@@ -367,40 +367,40 @@ class SqsBroker(LongPollBroker):
             self._undelivered.add(kept)
         return True
 
-    def _hand_back(self, claims: Sequence[UnackedMessage]) -> None:
-        """Return undelivered messages to their queues: those in a FIFO group unchanged, and the others as copies."""
-        for claim in filter(_is_in_order, claims):
-            self._leave(claim, 0.0)
-        super()._hand_back([claim for claim in claims if not _is_in_order(claim)])
+    def _requeue_undelivered(self, messages: Sequence[UnackedMessage]) -> None:
+        """Requeue undelivered messages: those in a FIFO group unchanged, and the others as copies."""
+        for unacked in filter(_is_in_order, messages):
+            self._make_visible(unacked, 0.0)
+        super()._requeue_undelivered([unacked for unacked in messages if not _is_in_order(unacked)])
 
-    def _is_overdue(self, claim: UnackedMessage, unwanted_s: float) -> bool:
-        """Return whether a message that this process holds, and has not delivered, should go back to its queue.
+    def _is_overdue(self, unacked: UnackedMessage, unwanted_s: float) -> bool:
+        """Return whether a message that this process holds, and has not delivered, should be requeued.
 
-        It usually goes back once it has been held and due for `unwanted_s` seconds without the worker taking it.
-        A message in a FIFO group goes back without a copy, so a redrive policy would count its next receive as if its
+        It is usually requeued once it has been held and due for `unwanted_s` seconds without the worker taking it.
+        A message in a FIFO group is requeued unchanged, so a redrive policy would count its next receive as if its
         task had failed. Under such a policy it is therefore kept for the longest time allowed, `HOLD_S_MAX`.
         """
-        if not _is_in_order(claim):
-            return super()._is_overdue(claim, unwanted_s)
-        policy = self._policies.get(claim.source)
-        due_s = min(time.monotonic() - claim.claimed_at, time.time() - claim.due_at)
+        if not _is_in_order(unacked):
+            return super()._is_overdue(unacked, unwanted_s)
+        policy = self._policies.get(unacked.source)
+        due_s = min(time.monotonic() - unacked.claimed_at, time.time() - unacked.due_at)
         return due_s > (HOLD_S_MAX if policy is not None and policy.redrives else unwanted_s)
 
-    def _return_undelivered(self, unwanted_s: float) -> None:
+    def _requeue_overdue(self, unwanted_s: float) -> None:
         with self._lock:
-            queues = {claim.source for claim in self._undelivered if _is_in_order(claim)}
+            queues = {unacked.source for unacked in self._undelivered if _is_in_order(unacked)}
         for queue in queues:
             self._policy(queue)  # `_is_overdue` runs under the lock, and cannot ask
-        super()._return_undelivered(unwanted_s)
+        super()._requeue_overdue(unwanted_s)
 
-    def _leave(self, claim: UnackedMessage, after_s: float) -> bool:
-        """Let SQS deliver the stored message again, or redrive it, after `after_s` seconds."""
+    def _make_visible(self, unacked: UnackedMessage, after_s: float) -> bool:
+        """Requeue a message unchanged: SQS delivers it again, or redrives it, after `after_s` seconds."""
         # For each message, the state store counts the runs that have not ended: the earlier ones whose workers were
         # lost (`lost_runs`), plus one while it runs here. The next delivery takes each of them for a crash, so the
         # count is set back to exclude this run.
-        if claim.receipt.key in self._running:
-            self._store_runs(claim, claim.lost_runs)
-        return not self._renew(claim.source, [claim.received.handle], after_s)
+        if unacked.receipt.key in self._running:
+            self._store_runs(unacked, unacked.lost_runs)
+        return not self._renew(unacked.source, [unacked.received.handle], after_s)
 
     # ---------------------------------------------------------------- messages
 
@@ -482,9 +482,9 @@ class SqsBroker(LongPollBroker):
         return Depth(queue, ready, delayed, claimed)
 
 
-def _is_in_order(claim: UnackedMessage) -> bool:
-    """Return whether a message has a place in a FIFO group. A delayed one has a group of its own."""
-    return claim.source.endswith(".fifo") and claim.envelope.message.eta_at is None
+def _is_in_order(unacked: UnackedMessage) -> bool:
+    """Return whether a message has a position in a FIFO group. A delayed one has a group of its own."""
+    return unacked.source.endswith(".fifo") and unacked.envelope.message.eta_at is None
 
 
 def _entry_of(outgoing: QueueItem, is_fifo: bool) -> dict[str, Any]:

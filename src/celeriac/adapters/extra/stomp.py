@@ -87,7 +87,7 @@ class _Connection:
         self._idle_s = idle_s
 
         self._changed = threading.Condition()
-        """Guards the attributes below. It is never held during a write, because the driver's thread needs it."""
+        """Protects the attributes below. It is never held during a write, because the driver's thread needs it."""
         self._writing = threading.RLock()
         """Keeps changes of slots in the order of their frames."""
         self._ids = map(str, itertools.count())

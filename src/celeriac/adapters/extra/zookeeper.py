@@ -1,11 +1,11 @@
 """The ZooKeeper broker: ``zookeeper://host:2181/ROOT``, on kazoo.
 
-A ready message is the node ``ROOT/QUEUE/entry-RANK-SEQUENCE``, as in Celery. Celery takes any child of a queue, so
+A ready message is the znode ``ROOT/QUEUE/entry-RANK-SEQUENCE``, as in Celery. Celery takes any child of a queue, so
 delayed and claimed messages are kept below ``ROOT/celeriac-hidden/QUEUE``. Every move between the two is one
 transaction. A claimed message has the child ``lease``, so that a renewal does not write the message again.
 
-The *rank* is 9 minus the priority level, so names sort in the order of delivery. A *folder* is a node whose children
-are messages. The *handle* of a claimed message is the path of its hidden node.
+The *rank* is 9 minus the priority level, so names sort in the order of delivery. A *folder* is a znode whose children
+are messages. The *handle* of a claimed message is the path of its hidden znode.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def _escape(queue: str) -> str:
 
 
 class ZooKeeperBroker(SimpleBroker):
-    """Queues in a ZooKeeper ensemble. With credentials in the URL, only that user has access to new nodes."""
+    """Queues in a ZooKeeper ensemble. With credentials in the URL, only that user has access to new znodes."""
 
     takes_several_urls = True
     handles_tls_options = True
@@ -138,7 +138,7 @@ class ZooKeeperBroker(SimpleBroker):
         return f"{self._root}/{_escape(queue)}", f"{self._root}/{_HIDDEN}/{_escape(queue)}"
 
     def _results(self, requests: Iterable[Any]) -> list[Any]:
-        """Send all requests, then return their results, with None where a node is missing or has changed."""
+        """Send all requests, then return their results, with None where a znode is missing or has changed."""
         results: list[Any] = []
         for request in list(requests):
             result = None
@@ -166,7 +166,7 @@ class ZooKeeperBroker(SimpleBroker):
         folder, hidden_folder = self._folders(queue)
         now = time.time()
         hidden = sorted(self._hidden(queue))
-        # A hidden message with deliveries is claimed, and one without is delayed. A read gives (data, node status).
+        # A hidden message with deliveries is claimed, and one without is delayed. A read gives (data, znode status).
         # If the server has recently not answered, nobody could renew a lease, and no lease is looked at.
         claimed = [name for name in hidden if name.deliveries and self._outages.leases_may_end()]
         leases = dict(zip(claimed, self._read(f"{hidden_folder}/{name}/lease" for name in claimed), strict=True))
@@ -289,6 +289,6 @@ class ZooKeeperBroker(SimpleBroker):
         ]
 
     def _queues(self) -> Iterable[str]:
-        # The top node is shared with other programs, so there only the queues that Celeriac has used are listed.
+        # The top znode is shared with other programs, so there only the queues that Celeriac has used are listed.
         names = self._children(self._root or f"/{_HIDDEN}")
         return [unquote(name) for name in names if name != _HIDDEN]

@@ -45,7 +45,7 @@ class AdministeredBroker(Protocol):
     def _listed_name(self, queue: str) -> str: ...
     def _sources(self, queue: str) -> tuple[str, ...]: ...
     def _outgoing(self, envelope: Envelope) -> tuple[str, QueueItem]: ...
-    def _delivered(self, queue: str) -> list[Envelope]: ...
+    def _delivered_envelopes(self, queue: str) -> list[Envelope]: ...
     def _purge_undelivered(self, queue: str) -> int: ...
     def _wake(self) -> None: ...
 
@@ -105,7 +105,7 @@ class SimpleAdmin(BrokerAdmin):
         if broker.traits.depth_counts_all:
             claimed = sum(count.claimed for count in counts)
         else:
-            claimed = len(broker._delivered(queue))
+            claimed = len(broker._delivered_envelopes(queue))
 
         are_parked = [letter.parked for letter in letters if letter.message.queue == queue]
         return Depth(
@@ -130,7 +130,7 @@ class SimpleAdmin(BrokerAdmin):
                     stored = broker._peek(source, limit) or ()
                     found += [_peeked(decode_envelope(data, queue), "ready") for data in stored]
         if state in {None, "claimed"}:
-            found += [_peeked(envelope, "claimed") for envelope in broker._delivered(queue)]
+            found += [_peeked(envelope, "claimed") for envelope in broker._delivered_envelopes(queue)]
         return found[:limit]
 
     def purge(self, queue: str) -> int:

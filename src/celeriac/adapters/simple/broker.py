@@ -69,11 +69,11 @@ _GROWTH_BYTES = 4096
 """The part that is left for counters and for the reason of a dead letter."""
 HOLD_S_MAX = 600.0
 """A delayed message that is held in memory is replaced after this time, because systems limit the length of a claim."""
-_HAND_BACK_MIN = 10
-_HAND_BACK_MAX = 500
-"""The bounds of a batch of messages that return to their queue. A crash in the middle of one repeats its messages."""
+_REQUEUE_BATCH_MIN = 10
+_REQUEUE_BATCH_MAX = 500
+"""The bounds of a batch of messages that are requeued. A crash in the middle of one repeats its messages."""
 _CLOSE_S = 5.0
-"""The time for returning messages at a stop. The rest return when their leases end."""
+"""The time for requeueing messages at a stop. The rest return when their leases end."""
 _FREE_DELIVERIES = 5
 """Without a state store, it is unknown whether a lost delivery was running. Those beyond this number count a crash."""
 _RUNS_S = 7 * 86400.0
@@ -122,7 +122,7 @@ class SimpleBroker(QueueHooks):
         self.admin = SimpleAdmin(self, self._dead_letters)
         self._parked_check_at = 0.0
         self._expiry_check_at = time.monotonic() + _EXPIRY_CHECK_S
-        self._reset_claims()
+        self._reset_messages()
 
         queues_per_name = 3 if self._priority_queues else 1
         limit = traits.message_bytes_max
@@ -154,9 +154,9 @@ class SimpleBroker(QueueHooks):
             peeks=kind._peek is not QueueHooks._peek,  # noqa: SLF001 - our own class
         )
 
-    def _reset_claims(self) -> None:
+    def _reset_messages(self) -> None:
         self._lock = threading.Condition()
-        self._claims: dict[int | str, UnackedMessage] = {}
+        self._delivered: dict[int | str, UnackedMessage] = {}
         """The delivered messages, by the key of their receipt."""
         self._undelivered = Undelivered()
         self._unreported: set[Receipt] = set()
@@ -172,14 +172,14 @@ class SimpleBroker(QueueHooks):
 
     def _after_fork(self) -> None:
         super()._after_fork()
-        self._reset_claims()
+        self._reset_messages()
 
     def close(self) -> None:
-        """Return undelivered messages and disconnect. Delivered ones stay claimed until their lease ends."""
+        """Requeue undelivered messages and disconnect. Delivered ones stay claimed until their lease ends."""
         with self._lock:
             undelivered = list(self._undelivered)
         with suppress(*STORE_ERRORS), self._calling():  # otherwise their leases end
-            self._hand_back_within(self._still_held(undelivered), _CLOSE_S)
+            self._requeue_within(self._still_held(undelivered), _CLOSE_S)
         with self._lock:
             self._undelivered = Undelivered()
         super().close()
@@ -214,9 +214,9 @@ class SimpleBroker(QueueHooks):
         if isinstance(error, BackendUnavailable):  # only a refused password or certificate has both error classes
             return False
         with self._lock:
-            claims = list(itertools.islice(self._claims.values(), 1))
+            messages = list(itertools.islice(self._delivered.values(), 1))
         with suppress(*STORE_ERRORS), self._translating():
-            return bool(self._renew_claims(claims, self._lease_s))
+            return bool(self._renew_leases(messages, self._lease_s))
         return False
 
     def _wake(self) -> None:
@@ -288,34 +288,34 @@ class SimpleBroker(QueueHooks):
         """Return the system's queues for a queue, highest priority first."""
         return (f"{queue}.high", queue, f"{queue}.low") if self._priority_queues else (queue,)
 
-    def _requeue(self, claim: UnackedMessage, envelope: Envelope) -> bool:
+    def _replace_by_copy(self, unacked: UnackedMessage, envelope: Envelope) -> bool:
         """Replace a claimed message with a copy that has `envelope`. Return False if it was no longer held."""
-        return self._replace_claim(claim, *self._outgoing(envelope))
+        return self._replace_in(unacked, *self._outgoing(envelope))
 
-    def _replace_claim(self, claim: UnackedMessage, target: str, copy: QueueItem) -> bool:
+    def _replace_in(self, unacked: UnackedMessage, target: str, copy: QueueItem) -> bool:
         with self._using(target, "written"):
-            return self._move(claim.source, claim.received.handle, target, copy)
+            return self._move(unacked.source, unacked.received.handle, target, copy)
 
-    def _hand_back_within(self, claims: Iterable[UnackedMessage], limit_s: float) -> None:
-        """Return undelivered messages to their queues. No batch starts after `limit_s` seconds."""
+    def _requeue_within(self, messages: Iterable[UnackedMessage], limit_s: float) -> None:
+        """Requeue undelivered messages. No batch starts after `limit_s` seconds."""
         deadline = time.monotonic() + limit_s
-        left = iter(claims)
-        size = _HAND_BACK_MIN  # batches grow, so that a slow system does not overrun the limit by much
+        left = iter(messages)
+        size = _REQUEUE_BATCH_MIN  # batches grow, so that a slow system does not overrun the limit by much
         while batch := list(itertools.islice(left, size)):
             with self._lock:
-                undelivered = [claim for claim in batch if self._undelivered.remove(claim)]
-            self._hand_back(undelivered)
+                undelivered = [unacked for unacked in batch if self._undelivered.remove(unacked)]
+            self._requeue_undelivered(undelivered)
             if time.monotonic() >= deadline:
                 return
-            size = min(2 * size, _HAND_BACK_MAX)
+            size = min(2 * size, _REQUEUE_BATCH_MAX)
 
-    def _hand_back(self, claims: Sequence[UnackedMessage]) -> None:
-        """Replace messages that were not delivered by copies. Those whose copies are denied stay here."""
+    def _requeue_undelivered(self, messages: Sequence[UnackedMessage]) -> None:
+        """Requeue undelivered messages as copies. Those whose copies are denied stay here."""
         routes: dict[tuple[str, str], dict[Any, QueueItem]] = defaultdict(dict)
-        for claim in claims:
+        for unacked in messages:
             # `_admit` has counted an attempt, which is taken back because the message was never delivered.
-            target, copy = self._outgoing(claim.envelope._replace(attempts=claim.envelope.attempts - 1))
-            routes[claim.source, target][claim.received.handle] = copy
+            target, copy = self._outgoing(unacked.envelope._replace(attempts=unacked.envelope.attempts - 1))
+            routes[unacked.source, target][unacked.received.handle] = copy
 
         for (source, target), copies in routes.items():
             try:
@@ -323,18 +323,18 @@ class SimpleBroker(QueueHooks):
                     self._move_many(source, target, copies)
             except QueueDenied:
                 with self._lock:
-                    for claim in claims:
-                        if claim.source == source and claim.received.handle in copies:
-                            self._undelivered.add(claim)
+                    for unacked in messages:
+                        if unacked.source == source and unacked.received.handle in copies:
+                            self._undelivered.add(unacked)
 
     # ---------------------------------------------------------------- taking
 
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Claim up to `limit` messages, waiting up to `wait_s` seconds for the first.
 
-        Each turn waits for the time of the next poll, receives messages into this process (`_fill`), and delivers those
-        that are due. Polls that find nothing become rarer. If the system has long polls and only one queue is read, the
-        request itself waits, and that time counts towards the pause.
+        Each iteration waits for the time of the next poll, receives messages into this process (`_fill`), and delivers
+        those that are due. Polls that find nothing become rarer. If the system has long polls and only one queue is
+        read, the request itself waits, and that time counts towards the pause.
         """
         deadline = time.monotonic() + wait_s
         key = tuple(queues)
@@ -416,7 +416,7 @@ class SimpleBroker(QueueHooks):
         is_due = due_at <= time.time()
         receipt = Receipt(next(self._keys), envelope.attempts + 1 + (lost if is_due else 0))
         lease_until = math.inf if self.traits.connection_lease else lease_until
-        claim = UnackedMessage(
+        unacked = UnackedMessage(
             source, received, envelope, receipt, claimed_at=time.monotonic(), lease_until=lease_until, due_at=due_at
         )
 
@@ -424,12 +424,12 @@ class SimpleBroker(QueueHooks):
         # copy does not inherit. Any other waits in this process.
         if not is_due and (lost or min(self.traits.delay_max_s, self._delay_max_s(source)) > 0):
             with suppress(QueueDenied):  # it waits in this process instead
-                self._requeue(claim, envelope)
+                self._replace_by_copy(unacked, envelope)
                 return False
 
-        claim.envelope = envelope._replace(attempts=receipt.attempt)
+        unacked.envelope = envelope._replace(attempts=receipt.attempt)
         with self._lock:
-            self._undelivered.add(claim, is_due)
+            self._undelivered.add(unacked, is_due)
         return is_due
 
     def _deliver(self, queues: Sequence[str], limit: int) -> list[Delivery]:
@@ -438,25 +438,25 @@ class SimpleBroker(QueueHooks):
         if not due:
             return []
 
-        revoked_at = self.state.known_cancelled([claim.envelope.message for claim in due])
-        redelivered = [claim for claim in due if claim.received.deliveries > 1]
+        revoked_at = self.state.known_cancelled([unacked.envelope.message for unacked in due])
+        redelivered = [unacked for unacked in due if unacked.received.deliveries > 1]
         if redelivered and self._store is not None and not self.state.is_down:
             with self._store.session() as kv:
-                counts = kv.get_many([self._runs_key(claim) for claim in redelivered])
-            for claim, count in zip(redelivered, counts, strict=True):
-                claim.lost_runs = int(count or 0)
+                counts = kv.get_many([self._runs_key(unacked) for unacked in redelivered])
+            for unacked, count in zip(redelivered, counts, strict=True):
+                unacked.lost_runs = int(count or 0)
 
         deliveries: list[Delivery] = []
         with self._lock:
-            for claim in due:
-                if not self._undelivered.remove(claim):
+            for unacked in due:
+                if not self._undelivered.remove(unacked):
                     continue  # another thread was faster
-                self._claims[claim.receipt.key] = claim
-                envelope = self._with_lost_deliveries(claim)
-                claim.envelope = envelope
+                self._delivered[unacked.receipt.key] = unacked
+                envelope = self._with_lost_deliveries(unacked)
+                unacked.envelope = envelope
                 delivery = Delivery(
                     message=envelope.message,
-                    receipt=claim.receipt,
+                    receipt=unacked.receipt,
                     crashes=envelope.crashes,
                     redelivered=envelope.attempts > 1,
                     history=envelope.history,
@@ -464,125 +464,127 @@ class SimpleBroker(QueueHooks):
                 deliveries.append(with_revocations(delivery, revoked_at))
         return deliveries
 
-    def _with_lost_deliveries(self, claim: UnackedMessage) -> Envelope:
+    def _with_lost_deliveries(self, unacked: UnackedMessage) -> Envelope:
         """Add the deliveries whose leases ended to the crash count and the run history.
 
         With a state store, exactly those count as crashes that were running (`lost_runs`). Without one, those beyond
         `_FREE_DELIVERIES` do. The history gets an entry for each crash, and at least one.
         """
-        envelope = claim.envelope
-        deliveries = claim.received.deliveries
+        envelope = unacked.envelope
+        deliveries = unacked.received.deliveries
         if deliveries == 1:
             return envelope
-        crashes = claim.lost_runs if self._store is not None else max(0, deliveries - 1 - _FREE_DELIVERIES)
+        crashes = unacked.lost_runs if self._store is not None else max(0, deliveries - 1 - _FREE_DELIVERIES)
         history = envelope.history
         for _ in range(max(1, crashes)):
-            history = after(history, Cause.WORKER_LOST if claim.lost_runs else Cause.HELD_BY_LOST_WORKER)
+            history = after(history, Cause.WORKER_LOST if unacked.lost_runs else Cause.HELD_BY_LOST_WORKER)
         return envelope._replace(crashes=envelope.crashes + crashes, history=history)
 
-    def _runs_key(self, claim: UnackedMessage) -> str:
+    def _runs_key(self, unacked: UnackedMessage) -> str:
         """Return the key in the state store that counts the runs of a stored message that have not ended.
 
         The key is a digest of the message's bytes, so a copy with new counters starts without a count.
         """
         assert self._store is not None
-        return self._store.key("runs", sha256(claim.received.data).hexdigest()[:32])
+        return self._store.key("runs", sha256(unacked.received.data).hexdigest()[:32])
 
     def report_running(self, keys: Sequence[int]) -> None:
         """Record in the state store which messages are running, so that only they count a crash if this process dies."""
         # Only the messages that have started or stopped are written. Each stores its lost runs, plus one while it runs.
         # If this process dies, that one is never subtracted, and the next consumer reads it as a further lost run.
         for key in self._running.symmetric_difference(keys):
-            claim = self._claims.get(key)
-            if claim is not None:
-                self._store_runs(claim, claim.lost_runs + (key in keys))
+            unacked = self._delivered.get(key)
+            if unacked is not None:
+                self._store_runs(unacked, unacked.lost_runs + (key in keys))
         self._running = set(keys)
 
-    def _store_runs(self, claim: UnackedMessage, count: int) -> None:
+    def _store_runs(self, unacked: UnackedMessage, count: int) -> None:
         if self._store is None:
             return
         with self._outages.request(), self._store.session() as kv:
             if count:
-                kv.set(self._runs_key(claim), b"%d" % count, _RUNS_S)
+                kv.set(self._runs_key(unacked), b"%d" % count, _RUNS_S)
             else:  # on a store without expiry, every task would leave a key
-                kv.delete_many([self._runs_key(claim)])
+                kv.delete_many([self._runs_key(unacked)])
 
     # ---------------------------------------------------------------- leases and settlement
 
-    def _claim_of(self, receipt: Receipt) -> UnackedMessage | None:
-        claim = self._claims.get(receipt.key)
-        return claim if claim is not None and claim.receipt == receipt else None
+    def _find_delivered(self, receipt: Receipt) -> UnackedMessage | None:
+        unacked = self._delivered.get(receipt.key)
+        return unacked if unacked is not None and unacked.receipt == receipt else None
 
     def _not_held(self, receipts: Iterable[Receipt]) -> list[Receipt]:
-        return [each for each in receipts if self._claim_of(each) is None and each not in self._unreported]
+        return [each for each in receipts if self._find_delivered(each) is None and each not in self._unreported]
 
-    def _drop(self, claims: Iterable[UnackedMessage]) -> None:
+    def _drop(self, messages: Iterable[UnackedMessage]) -> None:
         with self._lock:
-            for claim in claims:
-                self._claims.pop(claim.receipt.key, None)
-                self._undelivered.remove(claim)
+            for unacked in messages:
+                self._delivered.pop(unacked.receipt.key, None)
+                self._undelivered.remove(unacked)
 
     def _apply(
-        self, claims: Iterable[UnackedMessage], hook: Callable[[str, list[Any]], Collection[Any]]
+        self, messages: Iterable[UnackedMessage], hook: Callable[[str, list[Any]], Collection[Any]]
     ) -> list[UnackedMessage]:
-        """Call a hook with the handles of each queue, and return the claims that it reports as lost."""
+        """Call a hook with the handles of each queue, and return the messages that it reports as lost."""
         by_source: dict[str, dict[Any, UnackedMessage]] = defaultdict(dict)
-        for claim in claims:
-            by_source[claim.source][claim.received.handle] = claim
+        for unacked in messages:
+            by_source[unacked.source][unacked.received.handle] = unacked
         return [batch[handle] for source, batch in by_source.items() for handle in hook(source, list(batch))]
 
-    def _renew_claims(self, claims: Sequence[UnackedMessage], lease_s: float) -> list[UnackedMessage]:
-        """Renew leases, forget the lost claims, and return the others."""
+    def _renew_leases(self, messages: Sequence[UnackedMessage], lease_s: float) -> list[UnackedMessage]:
+        """Renew leases, forget the lost messages, and return the others."""
         now = time.monotonic()
         # On some systems, a late renewal succeeds although another consumer has the message. There, a claim counts as
         # lost as soon as its lease has ended by our own clock.
-        lost = [claim for claim in claims if claim.lease_until <= now and not self.traits.detects_lost_leases]
-        rest = [claim for claim in claims if claim.lease_until > now or self.traits.detects_lost_leases]
+        lost = [unacked for unacked in messages if unacked.lease_until <= now and not self.traits.detects_lost_leases]
+        rest = [unacked for unacked in messages if unacked.lease_until > now or self.traits.detects_lost_leases]
         lost += self._apply(rest, lambda source, handles: self._renew(source, handles, lease_s))
         self._drop(lost)
-        lost_keys = {claim.receipt.key for claim in lost}
-        held = [claim for claim in rest if claim.receipt.key not in lost_keys]
+        lost_keys = {unacked.receipt.key for unacked in lost}
+        renewed = [unacked for unacked in rest if unacked.receipt.key not in lost_keys]
         if not self.traits.connection_lease:
-            for claim in held:
-                claim.lease_until = now + lease_s
-        return held
+            for unacked in renewed:
+                unacked.lease_until = now + lease_s
+        return renewed
 
-    def _still_held(self, claims: Sequence[UnackedMessage]) -> list[UnackedMessage]:
-        """Return the claims that are still held. The system is asked only about those whose lease has ended."""
+    def _still_held(self, messages: Sequence[UnackedMessage]) -> list[UnackedMessage]:
+        """Return the messages that are still held. The system is asked only about those whose lease has ended."""
         now = time.monotonic()
-        late = [claim for claim in claims if claim.lease_until <= now]
-        lost = {claim.receipt for claim in late} - {claim.receipt for claim in self._renew_claims(late, self._lease_s)}
-        return [claim for claim in claims if claim.receipt not in lost]
+        late = [unacked for unacked in messages if unacked.lease_until <= now]
+        lost = {unacked.receipt for unacked in late} - {
+            unacked.receipt for unacked in self._renew_leases(late, self._lease_s)
+        }
+        return [unacked for unacked in messages if unacked.receipt not in lost]
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew all leases of this process, and return those of `receipts` that are no longer held."""
         with self._lock:
-            claims = [*self._claims.values(), *self._undelivered]
+            messages = [*self._delivered.values(), *self._undelivered]
         with self._calling():
-            self._renew_claims(claims, lease_s)
-            self._return_undelivered(self._lease_s)
+            self._renew_leases(messages, lease_s)
+            self._requeue_overdue(self._lease_s)
         return self._not_held(receipts)
 
-    def _return_undelivered(self, unwanted_s: float) -> None:
-        """Hand back overdue messages, for a short time only, because the next renewal must not be late."""
+    def _requeue_overdue(self, unwanted_s: float) -> None:
+        """Requeue overdue messages, for a short time only, because the next renewal must not be late."""
         with self._lock:
-            overdue = [claim for claim in self._undelivered if self._is_overdue(claim, unwanted_s)]
+            overdue = [unacked for unacked in self._undelivered if self._is_overdue(unacked, unwanted_s)]
         now = time.time()
-        due = [claim for claim in overdue if claim.due_at <= now]
-        # Of the messages that are not due yet, only a few go back each time. Otherwise a worker would copy all its
+        due = [unacked for unacked in overdue if unacked.due_at <= now]
+        # Of the messages that are not due yet, only a few are requeued each time. Otherwise a worker would copy all its
         # delayed messages again and again.
-        oldest = [claim for claim in overdue if claim.due_at > now][:_HAND_BACK_MIN]
-        self._hand_back_within([*due, *oldest], self._lease_s / 10)
+        oldest = [unacked for unacked in overdue if unacked.due_at > now][:_REQUEUE_BATCH_MIN]
+        self._requeue_within([*due, *oldest], self._lease_s / 10)
 
-    def _is_overdue(self, claim: UnackedMessage, unwanted_s: float) -> bool:
+    def _is_overdue(self, unacked: UnackedMessage, unwanted_s: float) -> bool:
         """Return whether an undelivered message was held for too long, or has been due for `unwanted_s` seconds."""
-        held_s = time.monotonic() - claim.claimed_at
-        return held_s > HOLD_S_MAX or min(held_s, time.time() - claim.due_at) > unwanted_s
+        held_s = time.monotonic() - unacked.claimed_at
+        return held_s > HOLD_S_MAX or min(held_s, time.time() - unacked.due_at) > unwanted_s
 
     def stale_receipts(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Return those of `receipts` that are known to be no longer held."""
         with self._calling():
-            self._still_held([claim for claim in map(self._claim_of, receipts) if claim is not None])
+            self._still_held([unacked for unacked in map(self._find_delivered, receipts) if unacked is not None])
         return self._not_held(receipts)
 
     def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
@@ -611,23 +613,23 @@ class SimpleBroker(QueueHooks):
     def _apply_verdicts(self, verdicts: Mapping[Receipt, Ack | Requeue | Bury]) -> set[Receipt]:
         """Apply verdicts, and return the receipts that were still held.
 
-        Releases and burials replace their messages one at a time, and the acknowledgements follow in batches. Any of
+        Requeues and burials replace their messages one at a time, and the acknowledgements follow in batches. Any of
         these requests may raise, and the caller then repeats all verdicts. A receipt whose message was replaced
         therefore stays in `_unreported` until a call has returned it.
         """
         # The order of the keys is the order in which the messages were taken.
-        claims = sorted(filter(None, map(self._claim_of, verdicts)), key=lambda claim: claim.receipt)
+        messages = sorted(filter(None, map(self._find_delivered, verdicts)), key=lambda unacked: unacked.receipt)
 
         acked: list[UnackedMessage] = []
-        for claim in self._still_held(claims):
-            verdict = verdicts[claim.receipt]
+        for unacked in self._still_held(messages):
+            verdict = verdicts[unacked.receipt]
             if isinstance(verdict, Ack):
-                acked.append(claim)
+                acked.append(unacked)
                 continue
-            was_held = self._bury(claim, verdict) if isinstance(verdict, Bury) else self._return(claim, verdict)
+            was_held = self._bury(unacked, verdict) if isinstance(verdict, Bury) else self._requeue(unacked, verdict)
             if was_held:
-                self._unreported.add(claim.receipt)
-            self._drop([claim])
+                self._unreported.add(unacked.receipt)
+            self._drop([unacked])
             self._wake()
 
         lost = self._apply(acked, self._ack)
@@ -635,28 +637,28 @@ class SimpleBroker(QueueHooks):
 
         replaced = self._unreported.intersection(verdicts)
         self._unreported -= replaced
-        return replaced | ({claim.receipt for claim in acked} - {claim.receipt for claim in lost})
+        return replaced | ({unacked.receipt for unacked in acked} - {unacked.receipt for unacked in lost})
 
-    def _return(self, claim: UnackedMessage, verdict: Requeue) -> bool:
-        """Release a message by replacing it with an updated copy. Return False if it was no longer held."""
-        old = claim.envelope
+    def _requeue(self, unacked: UnackedMessage, verdict: Requeue) -> bool:
+        """Requeue a delivered message as an updated copy. Return False if it was no longer held."""
+        old = unacked.envelope
         message = replace(old.message, eta_at=time.time() + verdict.after_s) if verdict.after_s > 0 else old.message
         history = after(old.history, verdict.interruption)
-        return self._requeue(
-            claim, old._replace(message=message, crashes=old.crashes + verdict.crashed, history=history)
+        return self._replace_by_copy(
+            unacked, old._replace(message=message, crashes=old.crashes + verdict.crashed, history=history)
         )
 
-    def _bury(self, claim: UnackedMessage, verdict: Bury) -> bool:
-        envelope = claim.envelope._replace(crashes=claim.envelope.crashes + verdict.crashed)
-        letter = QueueItem(encode_dead_letter(envelope, verdict, claim.received.data))
-        return self._replace_claim(claim, PARKED_QUEUE if verdict.parked else DEAD_QUEUE, letter)
+    def _bury(self, unacked: UnackedMessage, verdict: Bury) -> bool:
+        envelope = unacked.envelope._replace(crashes=unacked.envelope.crashes + verdict.crashed)
+        letter = QueueItem(encode_dead_letter(envelope, verdict, unacked.received.data))
+        return self._replace_in(unacked, PARKED_QUEUE if verdict.parked else DEAD_QUEUE, letter)
 
     # ---------------------------------------------------------------- used by StateFailures
 
     def unacked_message(self, receipt: Receipt) -> Message | None:
         """Return the message of a delivery, or None if it is no longer held."""
-        claim = None if self.stale_receipts([receipt]) else self._claim_of(receipt)
-        return None if claim is None else claim.envelope.message
+        unacked = None if self.stale_receipts([receipt]) else self._find_delivered(receipt)
+        return None if unacked is None else unacked.envelope.message
 
     def publish_again(self, letters: list[DeadLetter]) -> None:
         """Return failures to their queues and empty the list. After an error, it keeps those that may not be stored."""
@@ -673,18 +675,18 @@ class SimpleBroker(QueueHooks):
 
     # ---------------------------------------------------------------- used by SimpleAdmin
 
-    def _delivered(self, queue: str) -> list[Envelope]:
+    def _delivered_envelopes(self, queue: str) -> list[Envelope]:
         """Return the messages of a queue that this object has delivered and not settled."""
         with self._lock:
-            return [claim.envelope for claim in self._claims.values() if claim.envelope.message.queue == queue]
+            return [unacked.envelope for unacked in self._delivered.values() if unacked.envelope.message.queue == queue]
 
     def _purge_undelivered(self, queue: str) -> int:
         """Delete the messages of a queue that this object holds but has not delivered, and return their number."""
         with self._lock:
-            held = [claim for claim in self._undelivered if claim.envelope.message.queue == queue]
-            self._drop(held)
-        lost = self._apply(held, self._ack)
-        return len(held) - len(lost)
+            purged = [unacked for unacked in self._undelivered if unacked.envelope.message.queue == queue]
+            self._drop(purged)
+        lost = self._apply(purged, self._ack)
+        return len(purged) - len(lost)
 
     # ---------------------------------------------------------------- maintenance
 

@@ -112,14 +112,14 @@ class ConnectionBroker(SimpleBroker):
     def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
         return self._settle(handles, requeue=False)
 
-    def _release(self, queue: str, handles: Sequence[Any]) -> None:
+    def _requeue_unchanged(self, queue: str, handles: Sequence[Any]) -> None:
         self._settle(handles, requeue=True)
 
     def _settle(self, handles: Sequence[Any], requeue: bool) -> Collection[Any]:
         """Settle the messages that the current connection holds, and return the handles of the others."""
         connection = self._connection
         is_open = connection.error is None
-        held = [handle for owner, handle in handles if owner is connection and is_open]
+        held = [handle for origin, handle in handles if origin is connection and is_open]
         if held:
             connection.settle(held, requeue)
         return [handle for handle in handles if not (handle[0] is connection and is_open)]

@@ -145,7 +145,7 @@ class DeadLetterStore:
         return count
 
     def _search(self, queue: str, removed: set[Any], limit_s: float) -> Generator[tuple[Any, bytes], None, None]:
-        """Claim and yield the messages of a queue, then release those whose handles are not in `removed`.
+        """Claim and yield the messages of a queue, then requeue those whose handles are not in `removed`.
 
         The messages stay claimed until the end, so that none is received twice. While it iterates, the caller adds to
         `removed` the handles of the letters that it has deleted or moved.

@@ -38,11 +38,11 @@ class Entry(NamedTuple):
     """When the delay or the lease ends, in POSIX milliseconds; 0 if there is neither."""
     deliveries: int = 0
     is_claimed: bool = False
-    place: Any = None
+    locator: Any = None
     """What the adapter needs to find the message, such as a file name or a revision."""
 
     @classmethod
-    def parse(cls, name: str, place: Any) -> Entry:
+    def parse(cls, name: str, locator: Any) -> Entry:
         """Return the entry with this `name`. A name that Celery chose is only a stem."""
         found = _NAME.fullmatch(name)
         assert found is not None
@@ -52,7 +52,7 @@ class Entry(NamedTuple):
             stem=found["stem"],
             due_ms=int(found["due"] or 0),
             deliveries=int(found["deliveries"] or 0),
-            place=place,
+            locator=locator,
         )
 
     @property

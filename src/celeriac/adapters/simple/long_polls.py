@@ -14,7 +14,7 @@ from celeriac.adapters.simple.queues import Received, Traits
 
 _WAIT_S_MAX = 20
 _UNWANTED_S = 1.0
-"""A long poll cannot be cancelled. A message that it brings is handed back if nobody takes it within this time."""
+"""A long poll cannot be cancelled. A message that it brings is requeued if nobody takes it within this time."""
 
 
 class LongPollBroker(SimpleBroker):
@@ -76,4 +76,4 @@ class LongPollBroker(SimpleBroker):
 
             self._wake()
             time.sleep(_UNWANTED_S if self._is_open else 0.0)
-            self._return_undelivered(_UNWANTED_S if self._is_open else 0.0)
+            self._requeue_overdue(_UNWANTED_S if self._is_open else 0.0)

@@ -122,19 +122,19 @@ class QueueHooks(BaseBroker):
 
     # ---------------------------------------------------------------- optional
 
-    def _release(self, queue: str, handles: Sequence[Any]) -> None:
-        """Return claimed messages to their queue now, unchanged. Required with `Traits.connection_lease`."""
+    def _requeue_unchanged(self, queue: str, handles: Sequence[Any]) -> None:
+        """Requeue claimed messages now, without a copy. Required with `Traits.connection_lease`."""
         self._renew(queue, handles, 0.0)
 
     def _end_search(self, queue: str, kept: Sequence[Received]) -> None:
         """End a search of a queue of dead letters. `kept` are the claimed letters that must stay in it."""
         if kept:
-            self._release(queue, [each.handle for each in kept])
+            self._requeue_unchanged(queue, [each.handle for each in kept])
 
     def _move(self, queue: str, handle: Any, target: str, message: QueueItem) -> bool:
         """Replace a claimed message by `message` in the queue `target`. Return False if it was no longer held.
 
-        Override this if the system can do it in one step. Otherwise a crash in between leaves both messages.
+        Override this if the system can do it atomically. Otherwise a crash in between leaves both messages.
         """
         self._send(target, [message])
         return not self._ack(queue, [handle])

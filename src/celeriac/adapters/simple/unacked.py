@@ -50,22 +50,22 @@ class Undelivered:
     def __iter__(self) -> Iterator[UnackedMessage]:
         return iter(self._all.values())
 
-    def add(self, claim: UnackedMessage, is_due: bool = False) -> None:
+    def add(self, unacked: UnackedMessage, is_due: bool = False) -> None:
         """Keep a message. Unless it `is_due`, it waits for its time."""
-        key = claim.receipt.key
-        self._all[key] = claim
+        key = unacked.receipt.key
+        self._all[key] = unacked
         if is_due:
-            self._due[claim.envelope.message.queue][key] = claim
+            self._due[unacked.envelope.message.queue][key] = unacked
             return
         if len(self._timers) > 2 * len(self._all):
             self._timers = sorted(timer for timer in self._timers if timer[1] in self._all)
-        heapq.heappush(self._timers, (claim.due_at, key))
+        heapq.heappush(self._timers, (unacked.due_at, key))
 
-    def remove(self, claim: UnackedMessage) -> bool:
+    def remove(self, unacked: UnackedMessage) -> bool:
         """Forget a message, and return whether it was here."""
-        if self._all.pop(claim.receipt.key, None) is None:
+        if self._all.pop(unacked.receipt.key, None) is None:
             return False
-        self._due[claim.envelope.message.queue].pop(claim.receipt.key, None)
+        self._due[unacked.envelope.message.queue].pop(unacked.receipt.key, None)
         return True
 
     def due(self, queues: Iterable[str], limit: int, now: float) -> list[UnackedMessage]:
@@ -77,5 +77,7 @@ class Undelivered:
             if key in self._all:
                 self.add(self._all[key], is_due=True)
         by_queue = [self._due[queue].values() for queue in queues if self._due[queue]]
-        claims = by_queue[0] if len(by_queue) == 1 else heapq.merge(*by_queue, key=lambda claim: claim.receipt.key)
-        return list(itertools.islice(claims, max(0, limit)))
+        messages = (
+            by_queue[0] if len(by_queue) == 1 else heapq.merge(*by_queue, key=lambda unacked: unacked.receipt.key)
+        )
+        return list(itertools.islice(messages, max(0, limit)))

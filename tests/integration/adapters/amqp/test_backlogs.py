@@ -123,13 +123,13 @@ def test_a_crashed_message_is_not_lost_when_the_front_queue_is_unconsumed_or_del
 
 @pytest.mark.proof_variants("quorum")
 @pytest.mark.never_rerun
-def test_only_the_started_suspect_counts_a_crash_when_its_node_dies(opened: Opened) -> None:
+def test_only_the_redelivery_that_was_started_counts_a_crash_when_its_node_dies(opened: Opened) -> None:
     first, second = opened(), opened()
     send(first, "abc")
     taken(first, 3)
     die(first)
-    ran, *_ = suspects = taken(second, 3)
-    assert all(suspect.needs_start_record for suspect in suspects)
+    ran, *_ = redelivered = taken(second, 3)
+    assert all(each.needs_start_record for each in redelivered)
     assert not second.record_start([ran.receipt])
     die(second)
     assert {delivery.message.id: delivery.crashes for delivery in taken(opened(), 3) if delivery.crashes} == {
@@ -137,7 +137,7 @@ def test_only_the_started_suspect_counts_a_crash_when_its_node_dies(opened: Open
     }
 
 
-def test_a_released_suspect_still_needs_a_start_record(opened: Opened) -> None:
+def test_a_requeued_maybe_started_message_still_needs_a_start_record(opened: Opened) -> None:
     first, second = opened(), opened()
     send(second, ["held"])
     add_busy_consumer(second)
@@ -157,25 +157,25 @@ def test_released_surplus_messages_stay_on_the_node_only_while_the_queue_has_a_b
     surplus = taken(node, 5)
     node.settle([Settlement(delivery.receipt, Requeue()) for delivery in surplus])
     time.sleep(0.5)
-    assert all(delivery.receipt.key in node._table.held for delivery in surplus)
+    assert all(delivery.receipt.key in node._table.deliveries for delivery in surplus)
     assert {delivery.message.id for delivery in taken(opened(), len(BACKLOG))} == set(BACKLOG)
 
 
 def test_a_node_that_stays_busy_returns_its_surplus_messages_despite_a_backlog(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("celeriac.adapters.amqp.consumer.prefetch.LAST_PLACE_WAIT_S", 1.0)
+    monkeypatch.setattr("celeriac.adapters.amqp.consumer.prefetch.LAST_POSITION_WAIT_S", 1.0)
     node, running = busy_with_a_backlog(opened)
     add_busy_consumer(opened())
     node.settle([Settlement(delivery.receipt, Requeue()) for delivery in taken(node, 5)])
-    eventually(lambda: list(node._table.held) == [running.receipt.key], 15)
+    eventually(lambda: list(node._table.deliveries) == [running.receipt.key], 15)
 
 
 def test_surplus_messages_of_a_priority_queue_are_requeued(rabbit_vhost: Vhost, open_broker: Opened) -> None:
     rabbit_vhost.declare("q", x_max_priority=10)
     node, running = busy_with_a_backlog(partial(open_broker, rabbit_vhost.url()))
     node.settle([Settlement(delivery.receipt, Requeue()) for delivery in taken(node, 5)])
-    eventually(lambda: list(node._table.held) == [running.receipt.key], 15)
+    eventually(lambda: list(node._table.deliveries) == [running.receipt.key], 15)
 
 
 @pytest.mark.never_rerun
@@ -198,7 +198,7 @@ def test_a_node_that_settles_nothing_is_sent_little_more_than_it_asks_for(opened
     deliveries: list[Delivery] = []
     while len(deliveries) < 100:
         deliveries += node.take(["q"], 10, 0.01)
-        assert len(node._table.held) <= len(deliveries) + 2 * 10
+        assert len(node._table.deliveries) <= len(deliveries) + 2 * 10
         time.sleep(0.02)
 
 

@@ -86,7 +86,7 @@ def test_a_hold_queue_without_a_leader_is_replaced(
     holds._declare(dead, "q")
     rabbit_of_stages.orphan(vhost.name, dead)
     broker.publish([message("a"), message("b")])
-    # Peeking marks the messages as redelivered, which makes them suspects.
+    # Peeking marks the messages as redelivered, which makes them count as maybe started.
     eventually(lambda: len(vhost.look("q")) == 2)
 
     deliveries = heard(broker, 2)

@@ -62,7 +62,7 @@ def relayed(broker: AmqpBroker, vhost: Vhost) -> list[Delivery]:
 
     def are_there() -> bool:
         with table.lock:
-            return all(held.consumer.feed.is_hold for held in table.held.values())
+            return all(held.consumer.feed.is_hold for held in table.deliveries.values())
 
     def have_come() -> bool:
         broker.wakeups.drain_wakeups()
@@ -131,7 +131,7 @@ def test_each_message_is_delivered_once_after_closing_during_a_move_to_the_hold_
     former, leaving = opened(), opened()
     former.publish([Message(task_id, "t", "p", b"{}", b"[]") for task_id in ids])
     assert len(taken(former, len(ids))) == len(ids)
-    # Closing requeues the deliveries, which makes them suspects.
+    # Closing requeues the deliveries, which makes them count as maybe started.
     former.close()
     copies, are_sent = leaving._copies, threading.Event()
     send = copies.send

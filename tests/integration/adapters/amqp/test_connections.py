@@ -678,7 +678,7 @@ def test_a_signal_handler_that_reenters_a_wait_on_the_connection_gets_an_error(l
     def interrupt() -> None:
         # The signal may arrive after the wait has ended, so repeat it.
         while not caught and not is_over.wait(0.02):
-            if link._reading.owner == me:
+            if link._reading.thread_id == me:
                 os.kill(os.getpid(), signal.SIGUSR1)
 
     declare(channel, "q")

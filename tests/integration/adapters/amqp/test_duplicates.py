@@ -53,8 +53,8 @@ def take(broker, queue="q"):
     return delivery
 
 
-def held_of(broker, delivery):
-    return broker._table.held[delivery.receipt.key]
+def unacked_of(broker, delivery):
+    return broker._table.deliveries[delivery.receipt.key]
 
 
 def discards(caplog):
@@ -109,7 +109,7 @@ def test_a_message_that_is_returned_while_its_relay_waits_for_the_server_still_r
         return ensure_queue(held)
 
     broker._relay.holds.ensure_queue = crash_meanwhile
-    broker._relay.move([held_of(broker, delivery)], is_running=True)
+    broker._relay.move([unacked_of(broker, delivery)], is_running=True)
     assert run_all(node(), caplog, 1) == [2]
 
 
@@ -173,7 +173,7 @@ def test_a_task_whose_return_was_stored_but_not_confirmed_is_not_started_twice_u
 ):
     node("", queue_type="quorum", **({} if has_copy_id else {"state": None})).publish([MESSAGE])
     broker = node(queue_type="quorum")
-    eventually(lambda: (broker.wakeups.drain_wakeups(), broker._table.held)[1], WAIT_S)
+    eventually(lambda: (broker.wakeups.drain_wakeups(), broker._table.deliveries)[1], WAIT_S)
     publish = broker.publisher.publish
 
     def lose_confirm(items):
@@ -194,10 +194,10 @@ def test_a_relayed_copy_that_another_node_has_taken_is_not_discarded_as_an_orpha
     delivery = take(slow)
     slow.stop_consuming(["q"])
     slow._relay.holds._consume = lambda feed, inbound: None  # simulates a consumer that is slow to start
-    slow._relay.move([held_of(slow, delivery)], is_running=False)
+    slow._relay.move([unacked_of(slow, delivery)], is_running=False)
     other = node()
     take(other)
-    slow._settler.release_unwanted([held_of(slow, delivery)])
+    slow._settler.requeue_unwanted([unacked_of(slow, delivery)])
     other.close()
     slow.wakeups.listen(["q"])
     assert run_all(slow, caplog, 2) == [2]
@@ -224,7 +224,7 @@ def test_a_next_step_runs_if_the_server_has_lost_the_copy_that_was_taken(node, s
     broker.stop_consuming(["next"])
     broker._push.feeds["next"].inbound.acknowledge([999])  # the server closes the channel for an unknown tag
     eventually(lambda: rabbit_vhost.take("next"), WAIT_S)  # as a crash before the write would
-    eventually(lambda: (broker.wakeups.drain_wakeups(), not table.held and not table.lost_claims)[1], WAIT_S)
+    eventually(lambda: (broker.wakeups.drain_wakeups(), not table.deliveries and not table.lost_records)[1], WAIT_S)
     broker.close()
     parent.publish_follow_ups([(receipt, [NEXT_STEP])])
     assert run_all(node("next"), caplog, 1, "next") == [2]

@@ -68,12 +68,12 @@ def finish_parents(broker, *, send=True, more=()):
 def runs(broker):
     """Count the follow-ups that a worker would run."""
     broker.publish([message("last", "next")])
-    # Follow-ups wait for their claims, so the last message may overtake them.
+    # Follow-ups wait for their dedup records, so the last message may overtake them.
     taken = take(broker, "next", lambda ids: "last" in ids)
 
     def has_taken_all():
         taken.extend(broker.take(["next"], 100, 0.0))
-        return all(delivery.is_handed_out for delivery in list(broker._table.held.values()))
+        return all(delivery.is_handed_out for delivery in list(broker._table.deliveries.values()))
 
     eventually(has_taken_all, WAIT_S)
     return Counter(delivery.message.id for delivery in taken if delivery.message.id != "last")
@@ -220,10 +220,10 @@ def test_a_full_queue_does_not_make_other_parents_publish_twice(rabbit_vhost, st
     settlements, committer = finish_parents(broker, more=[message("late", "full")]), committer_of(broker)
     for _ in range(2):
         settlements = left_for_full_queue(committer, settlements)
-        assert [delivery.message.id for delivery in broker.held("q")] == ["2"]
+        assert [delivery.message.id for delivery in broker.unacked("q")] == ["2"]
     rabbit_vhost.take("full")
     committer.commit(settlements, None)
-    assert not broker.held("q")
+    assert not broker.unacked("q")
     assert [queued.properties["correlation_id"] for queued in rabbit_vhost.take("full")] == ["late"]
     assert stored(rabbit_vhost) == Counter(CHILDREN)
     assert runs(broker) == Counter(CHILDREN)
@@ -287,7 +287,7 @@ def test_a_refused_follow_up_fails_only_its_parent_and_the_others_are_delivered_
     }[fault]
     assert not committer_of(broker).commit(finish_parents(broker, more=[refused]), None).left
     assert [letter.message.id for letter in broker.admin.dead("q", 10)] == ["2"]
-    assert not broker.held("q")
+    assert not broker.unacked("q")
     if fault in ("no exchange", "closed channel"):
         # The server does not say which messages it had stored, so they are sent again.
         assert runs(broker) == Counter(CHILDREN)

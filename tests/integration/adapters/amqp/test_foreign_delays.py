@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 BOUND_S = 15.0
 DUE_IN_S = 3.0 * scale()
-"""The time until the early message is due. The suspect must be delivered before then."""
+"""The time until the early message is due. The other one must be delivered before then."""
 
 
 @pytest.fixture
@@ -32,9 +32,9 @@ def put_early(vhost, due_at, headers=(), **properties):
     assert vhost.put("q", b"[[], {}, {}]", {"headers": all_headers, "content_type": "application/json", **properties})
 
 
-def suspect(broker):
-    """Create a suspect: a message whose consumer closed without acknowledging it."""
-    broker.publish([Message("suspect", "t", "q", b"{}", b"[]")])
+def make_maybe_started(broker):
+    """Create a maybe-started message: one whose consumer closed without acknowledging it."""
+    broker.publish([Message("started", "t", "q", b"{}", b"[]")])
     assert broker.take(["q"], 1, 2.0)
     broker.close()
 
@@ -59,7 +59,7 @@ def taken(broker, listens, count):
 
 
 def is_late(came, due_at):
-    return came["early"] >= due_at - 1.0 and came["suspect"] < came["early"]
+    return came["early"] >= due_at - 1.0 and came["started"] < came["early"]
 
 
 @pytest.mark.proof_variants("True")
@@ -68,7 +68,7 @@ def is_late(came, due_at):
 def test_an_early_message_with_an_out_of_range_priority_is_delivered_when_due(
     rabbit_vhost, rabbit_url, open_broker, listens
 ):
-    suspect(open_broker(rabbit_url))
+    make_maybe_started(open_broker(rabbit_url))
     due_at = time.time() + DUE_IN_S
     put_early(rabbit_vhost, due_at, priority=50)
     broker = open_broker(rabbit_url)
@@ -81,7 +81,7 @@ def test_an_early_message_with_an_out_of_range_priority_is_delivered_when_due(
 def test_an_early_message_with_another_users_id_is_delivered_when_due(
     rabbit_vhost, rabbit_url, user, open_broker, listens
 ):
-    suspect(open_broker(rabbit_url))
+    make_maybe_started(open_broker(rabbit_url))
     due_at = time.time() + DUE_IN_S
     put_early(rabbit_vhost, due_at, user_id="guest")
     broker = open_broker(rabbit_vhost.url(user=user))
@@ -93,7 +93,7 @@ def test_an_early_message_with_another_users_id_is_delivered_when_due(
 def test_an_early_message_that_cannot_be_copied_waits_in_its_worker(
     rabbit_vhost, rabbit_url, open_broker, listens, caplog
 ):
-    suspect(open_broker(rabbit_url))
+    make_maybe_started(open_broker(rabbit_url))
     due_at = time.time() + DUE_IN_S
     # The headers fill a frame, so a copy has no room for additions.
     put_early(rabbit_vhost, due_at, {"pad": "x" * 130_930})
@@ -104,7 +104,7 @@ def test_an_early_message_that_cannot_be_copied_waits_in_its_worker(
 
 
 @pytest.mark.delays
-def test_a_message_with_a_user_id_and_a_high_priority_can_be_released_with_a_delay(
+def test_a_message_with_a_user_id_and_a_high_priority_can_be_requeued_with_a_delay(
     rabbit_vhost, rabbit_url, user, open_broker
 ):
     open_broker(rabbit_url).publish([Message("seed", "t", "q", b"{}", b"[]")])
@@ -124,8 +124,10 @@ def test_a_message_with_a_user_id_and_a_high_priority_can_be_released_with_a_del
 
 
 @pytest.mark.delays
-def test_a_suspect_too_large_to_copy_is_delivered_and_blocks_no_other_message(rabbit_vhost, rabbit_url, open_broker):
-    open_broker(rabbit_url).publish([Message("suspect", "t", "q", b"{}", b"[]")])
+def test_a_maybe_started_message_too_large_to_copy_is_delivered_and_blocks_no_other_message(
+    rabbit_vhost, rabbit_url, open_broker
+):
+    open_broker(rabbit_url).publish([Message("started", "t", "q", b"{}", b"[]")])
     headers = {"task": "t", "id": "large", "pad": "x" * 130_970}
     rabbit_vhost.put("q", b"[[], {}, {}]", {"headers": headers, "content_type": "application/json"})
     first = open_broker(rabbit_url)
@@ -134,13 +136,13 @@ def test_a_suspect_too_large_to_copy_is_delivered_and_blocks_no_other_message(ra
         lambda: (deliveries.extend(first.take(["q"], 2, 0.2)), len(deliveries) == 2)[1], BOUND_S * scale(), "both come"
     )
     first.close()
-    assert taken(open_broker(rabbit_url), True, 2).keys() == {"suspect", "large"}
+    assert taken(open_broker(rabbit_url), True, 2).keys() == {"started", "large"}
 
 
 def test_an_early_message_waits_in_the_worker_if_the_delay_queues_cannot_be_declared(
     rabbit_server, rabbit_vhost, rabbit_url, user, open_broker, caplog
 ):
-    suspect(open_broker(rabbit_url))
+    make_maybe_started(open_broker(rabbit_url))
     rabbit_server.allow(user, rabbit_vhost.name, configure="^$")
     due_at = time.time() + DUE_IN_S
     put_early(rabbit_vhost, due_at)

@@ -1,4 +1,4 @@
-"""The consumer side of the RabbitMQ broker: prefetch, hold queues, suspects and requeueing."""
+"""The consumer side of the RabbitMQ broker: prefetch, hold queues, maybe-started messages and requeueing."""
 
 import select
 import time
@@ -142,7 +142,7 @@ def test_only_the_running_message_of_a_dead_node_counts_a_crash(opened, owner, r
     assert back == {"ran": 1, "waited": 0}
 
 
-def test_a_suspect_moves_to_a_hold_queue_only_when_its_start_is_recorded(opened, owner, rabbit_vhost):
+def test_a_maybe_started_message_moves_to_a_hold_queue_only_when_its_start_is_recorded(opened, owner, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
     client = owner()
@@ -153,7 +153,7 @@ def test_a_suspect_moves_to_a_hold_queue_only_when_its_start_is_recorded(opened,
     assert not holds(rabbit_vhost)
     assert not broker.record_start([delivery.receipt])
     assert len(holds(rabbit_vhost)) == 1
-    assert broker._table.held[delivery.receipt.key].is_running
+    assert broker._table.deliveries[delivery.receipt.key].is_running
     assert not broker.settle([Settlement(delivery.receipt, Ack())]).stale
 
 
@@ -309,7 +309,7 @@ def test_a_message_settled_during_its_move_to_the_hold_queue_is_not_repeated(ope
     for number in range(20):
         broker.publish([message(f"m{number}")])
         (delivery,) = heard(broker, 1)
-        broker._relay.move([broker._table.held[delivery.receipt.key]], is_running=True)
+        broker._relay.move([broker._table.deliveries[delivery.receipt.key]], is_running=True)
         assert not broker.settle([Settlement(delivery.receipt, Ack())]).stale
     broker.close()
     assert not opened().take(["q"], 10, 2.0 * TTL_S)
@@ -321,7 +321,7 @@ def test_a_task_whose_copy_expires_from_the_hold_queue_is_not_delivered_twice(op
     broker = opened(amqp_relay_s=60.0, amqp_hold_ttl_s=0.1)
     broker.publish([message("a")])
     (delivery,) = heard(broker, 1)
-    held = broker._table.held[delivery.receipt.key]
+    held = broker._table.deliveries[delivery.receipt.key]
     broker._relay.holds._consume = lambda feed, inbound: None  # simulates a consumer that is slow to start
     broker._relay.move([held], is_running=True)
     if is_settled:
@@ -345,7 +345,7 @@ def test_a_lost_connection_during_a_task_counts_no_crash(opened, rabbit_vhost):
     first.record_start([delivery.receipt])
     table = first._table
     wait_until(
-        lambda: (first.wakeups.drain_wakeups(), table.held[delivery.receipt.key].is_running)[1],
+        lambda: (first.wakeups.drain_wakeups(), table.deliveries[delivery.receipt.key].is_running)[1],
         BOUND_S * scale(),
         "it is marked so",
     )
@@ -407,12 +407,12 @@ def test_messages_requeued_by_a_closed_channel_are_no_longer_tracked_as_held(ope
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a1", "a"), message("b1", "b")])
     heard(broker, 2, queues=("a", "b"))
-    held = sorted(broker._table.held.values(), key=lambda each: each.message.id, reverse=True)
+    held = sorted(broker._table.deliveries.values(), key=lambda each: each.message.id, reverse=True)
     broker._push.feeds["a"].inbound.channel.close()
     # On a quorum queue, a release publishes a copy and acknowledges the original, which raises here.
     with pytest.raises(BrokerUnavailable) if kind == "quorum" else nullcontext():
-        broker._settler.release_unwanted(held)
-    assert not broker._table.held
+        broker._settler.requeue_unwanted(held)
+    assert not broker._table.deliveries
 
 
 @pytest.mark.never_rerun
@@ -503,8 +503,8 @@ def test_a_message_in_transit_goes_to_another_node_when_its_queue_is_no_longer_c
     assert [delivery.message.id for delivery in other.take(["q"], 1, BOUND_S * scale())] == ["a"]
 
 
-def make_suspects(opened, count):
-    """Create `count` suspects by closing their consumer, and return their ids."""
+def make_maybe_started(opened, count):
+    """Create `count` maybe-started messages by closing their consumer, and return their ids."""
     names = [f"m{number}" for number in range(count)]
     gone = opened(amqp_relay_s=600.0)
     gone.publish([message(name) for name in names])
@@ -513,11 +513,11 @@ def make_suspects(opened, count):
     return names
 
 
-def test_a_node_prefetches_a_bounded_number_of_suspects(opened):
-    """A server crash leaves many suspects. Each one that is marked as running counts a crash if the node dies."""
-    make_suspects(opened, 1500)
+def test_a_node_prefetches_a_bounded_number_of_maybe_started_messages(opened):
+    """A server crash leaves many maybe-started messages. Each one that is marked as running counts a crash if the node dies."""
+    make_maybe_started(opened, 1500)
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
-    held = broker._table.held
+    held = broker._table.deliveries
     for _ in range(50):
         receipts = [delivery.receipt for delivery in heard(broker, 1, limit=2)]
         assert not broker.record_start(receipts)
@@ -529,8 +529,8 @@ def test_a_node_prefetches_a_bounded_number_of_suspects(opened):
 
 
 @pytest.mark.never_rerun
-def test_suspects_that_a_node_does_not_need_go_to_other_nodes_once_each(opened):
-    names = make_suspects(opened, 200)
+def test_maybe_started_messages_that_a_node_does_not_need_go_to_other_nodes_once_each(opened):
+    names = make_maybe_started(opened, 200)
     busy, other = (opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0) for _ in range(2))
     busy.wakeups.listen(["q"])
     deliveries = [*busy.take(["q"], 100, 0.0), *heard(busy, 1, limit=1)]
@@ -546,14 +546,14 @@ def test_a_hold_queue_delivers_more_than_two_thousand_unacknowledged_copies(open
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
     broker.publish([message(f"m{number}") for number in range(2100)])
     heard(broker, 2100, limit=2100)
-    broker._relay.move(list(broker._table.held.values()), is_running=True)
+    broker._relay.move(list(broker._table.deliveries.values()), is_running=True)
     wait_until(
         lambda: (broker.wakeups.drain_wakeups(), not broker._table.copies)[1], BOUND_S * scale(), "all copies are here"
     )
 
 
-def test_a_suspect_runs_even_if_its_hold_queue_copy_never_arrives(opened, rabbit_vhost):
-    make_suspects(opened, 1)
+def test_a_maybe_started_message_runs_even_if_its_hold_queue_copy_never_arrives(opened, rabbit_vhost):
+    make_maybe_started(opened, 1)
     broker = opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0)
     broker._relay.holds._consume = lambda feed, inbound: None  # simulates a consumer that is slow to start
     (delivery,) = heard(broker, 1)
@@ -581,7 +581,7 @@ def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_v
 
 
 @pytest.mark.never_rerun
-def test_with_a_state_store_no_task_is_repeated_if_a_node_dies_during_a_bulk_release(opened, tmp_path):
+def test_with_a_state_store_no_task_is_repeated_if_a_node_dies_during_a_bulk_requeue(opened, tmp_path):
     def node():
         state = SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})
         return opened(queue_type="quorum", amqp_relay_s=600.0, amqp_hold_ttl_s=600.0, state=state)
@@ -592,7 +592,7 @@ def test_with_a_state_store_no_task_is_repeated_if_a_node_dies_during_a_bulk_rel
     dying._node.stop()
     dying.stop_consuming(["q"])
     dying._settler._acknowledge = len  # the node dies before it acknowledges the originals
-    dying._settler.release_unwanted(list(dying._table.held.values()))
+    dying._settler.requeue_unwanted(list(dying._table.deliveries.values()))
     dying.close()
     other = node()
     wait_until(lambda: other.admin.depth(["q"])[0].ready == 40, BOUND_S * scale(), "both of each wait")
@@ -604,7 +604,7 @@ def test_with_a_state_store_no_task_is_repeated_if_a_node_dies_during_a_bulk_rel
 
     def is_drained():
         start_as_a_worker_does(other.take(["q"], 100, 1.0))
-        is_all_taken = all(delivery.is_handed_out for delivery in list(other._table.held.values()))
+        is_all_taken = all(delivery.is_handed_out for delivery in list(other._table.deliveries.values()))
         return is_all_taken and not other.admin.depth(["q"])[0].ready
 
     start_as_a_worker_does(heard(other, 20))

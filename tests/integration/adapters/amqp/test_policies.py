@@ -315,7 +315,7 @@ def test_what_a_policy_leaves_of_dead_letters_without_a_worker(vhost, open_broke
     for delivery in broker.take(["q"], len(ids), 10):
         with suppress(BrokerUnavailable):  # a refused message stays held
             broker.settle([Settlement(delivery.receipt, Bury("why", parked=queue == PARKED))])
-    held = [one.message.id for one in broker.held()]
+    held = [one.message.id for one in broker.unacked()]
     if "expires" in definition:
         eventually(lambda: queue not in vhost.names(), 20)
 

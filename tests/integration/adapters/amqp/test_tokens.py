@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from celeriac import Celeriac
-from celeriac.adapters.amqp.client.probe import Health, NodeProbe
+from celeriac.adapters.amqp.client.probe import Health, ServerProbe
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.declare import DeclareQueue, Declarer
@@ -79,7 +79,7 @@ def test_a_worker_a_client_and_a_probe_outlast_their_tokens(vhost, tmp_path):
     try:
         with (
             Celeriac("client", broker=url, backend="rpc://", set_as_current=False) as app,
-            closing(NodeProbe(address, address.endpoints[0])) as probe,
+            closing(ServerProbe(address, address.endpoints[0])) as probe,
         ):
             worker.ready()
             result = app.send_task("jobs.wait", [duration_s])

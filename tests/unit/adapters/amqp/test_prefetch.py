@@ -46,7 +46,7 @@ BACKLOG_SHARED = QueueLoad(50, has_other_consumers=True)
 
 
 @pytest.mark.parametrize(
-    ("load", "waited_s", "waiting_count", "keeps_place", "is_returned"),
+    ("load", "waited_s", "waiting_count", "keeps_position", "is_returned"),
     [
         (SHARED, 0.9, 100, True, False),
         (SHARED, 1.0, 1, False, True),
@@ -60,14 +60,21 @@ BACKLOG_SHARED = QueueLoad(50, has_other_consumers=True)
         (BACKLOG_ALONE, 3.0, 5, True, True),
     ],
 )
-def test_a_worker_with_four_running_tasks_returns_deliveries(load, waited_s, waiting_count, keeps_place, is_returned):
+def test_a_worker_with_four_running_tasks_returns_deliveries(
+    load, waited_s, waiting_count, keeps_position, is_returned
+):
     decision = should_return(
-        load, waited_s=waited_s, stalled_s=600, waiting_count=waiting_count, running_count=4, keeps_place=keeps_place
+        load,
+        waited_s=waited_s,
+        stalled_s=600,
+        waiting_count=waiting_count,
+        running_count=4,
+        keeps_position=keeps_position,
     )
     assert decision is is_returned
 
 
 def test_a_worker_that_makes_progress_sends_no_task_to_the_end_of_a_backlog():
     assert not should_return(
-        BACKLOG_SHARED, waited_s=600, stalled_s=4, waiting_count=60, running_count=4, keeps_place=False
+        BACKLOG_SHARED, waited_s=600, stalled_s=4, waiting_count=60, running_count=4, keeps_position=False
     )

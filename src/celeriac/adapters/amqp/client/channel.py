@@ -28,7 +28,7 @@ class ChannelEnded(NamedTuple):
 
 MethodReply = Method | GetOk
 ChannelEvent = Deliver | BasicReturn | PublisherConfirm | Method | ChannelEnded
-"""An unsolicited event for a channel's owner. A `Method` here matches no pending reply, e.g. a consumer cancellation.
+"""An unsolicited event for a channel's opener. A `Method` here matches no pending reply, e.g. a consumer cancellation.
 """
 OnEvent = Callable[[ChannelEvent], None]
 MethodCall = tuple[bytes, Kind]
@@ -36,7 +36,7 @@ MethodCall = tuple[bytes, Kind]
 
 
 def ignore_event(event: ChannelEvent) -> None:
-    """Ignore an event on a channel that consumes nothing. Its owner notices a closure at the next use."""
+    """Ignore an event on a channel that consumes nothing. Its opener notices a closure at the next use."""
 
 
 def log_unexpected(peer: str, channel: int, method: MethodReply) -> None:
@@ -129,7 +129,7 @@ class AmqpChannel:
         """The connection's epoch when the channel was opened. The epoch is a number that grows with each reconnect."""
         self.is_open = True
         self.error: AmqpError | None = None
-        """The error that closed the channel, unless its owner closed it."""
+        """The error that closed the channel, unless its opener closed it."""
         self.awaited: deque[PendingReply] = deque()
         """Pending replies, oldest first. Changed under the connection's write lock, and by the reading thread."""
         self.write_count = 0
@@ -225,7 +225,7 @@ class AmqpChannel:
     # ---------------------------------------------------------------- called on the reading thread
 
     def receive(self, event: Event) -> bool:
-        """Pass an event to its pending reply or to the owner. Return True if it went to the owner."""
+        """Pass an event to its pending reply or to the opener. Return True if it went to the opener."""
         if isinstance(event, (Method, GetOk)):
             kind = spec.Basic.GetOk if isinstance(event, GetOk) else kind_of(event)
             # A basic.get awaits GetOk, and GetEmpty answers it too.
@@ -260,7 +260,7 @@ class AmqpChannel:
         return None
 
     def end(self, error: AmqpError) -> None:
-        """Mark the channel as closed, fail its pending replies and notify its owner."""
+        """Mark the channel as closed, fail its pending replies and notify its opener."""
         self.is_open = False
         self.error = error
         while self.awaited:

@@ -1,15 +1,15 @@
-"""The choice of a node, shared by all connections of a process to one cluster.
+"""The choice of a server, shared by all connections of a process to one cluster.
 
-In this module, a *node* is one server of a RabbitMQ cluster. A node that is cut off from the majority of the cluster
+A server that is cut off from the majority of the cluster
 still accepts connections, but cannot confirm a message for a quorum queue. A *probe* detects that by publishing such a
-message (`probe.py`). To *leave* a node is to fail all connections to it, so that they reconnect to another one.
+message (`probe.py`). To *leave* a server is to fail all connections to it, so that they reconnect to another one.
 
-There is one rule: a node is left if it fails a probe, another node then passes a probe, and the first node fails again.
-The rule is this strict because closing a connection requeues its deliveries. A leader election or an overload affects
-all nodes alike, and must not cause that.
+There is one rule: a server is left if it fails a probe, another server then passes a probe, and the first server fails
+again. The rule is this strict because closing a connection requeues its deliveries. A leader election or an overload
+affects all servers alike, and must not cause that.
 
-A node is probed after a request to it has timed out. A connection that only receives makes no requests and cannot tell
-an empty queue from a node in the minority, so its node is probed at intervals.
+A server is probed after a request to it has timed out. A connection that only receives makes no requests and cannot
+tell an empty queue from a server in the minority, so its server is probed at intervals.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from contextlib import closing, suppress
 from typing import Protocol
 
 from celeriac._core.system.fork import after_fork_each
-from celeriac.adapters.amqp.client.probe import PROBE_QUEUE, Health, NodeProbe
+from celeriac.adapters.amqp.client.probe import PROBE_QUEUE, Health, ServerProbe
 from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
 
 log = logging.getLogger("celeriac.amqp")
 
 _AVOIDED_S = 60.0
-"""How long a node that has failed is tried after all others."""
+"""How long a server that has failed is tried after all others."""
 _TIMEOUTS_PER_INTERVAL = 2
 """The interval between probes, as a multiple of the reply timeout."""
 _REFUSED_S = 60.0
@@ -37,14 +37,14 @@ _REFUSED_S = 60.0
 
 
 class ClusterConnection(Protocol):
-    """A connection to one of the nodes."""
+    """A connection to one of the servers."""
 
     is_receiving: bool
-    """Whether it waits for deliveries, so that its node needs regular probes."""
+    """Whether it waits for deliveries, so that its server needs regular probes."""
 
     @property
     def endpoint(self) -> Endpoint | None:
-        """The node to which it is connected, or None."""
+        """The server to which it is connected, or None."""
         ...
 
     def leave(self, endpoint: Endpoint, reason: str) -> None:
@@ -53,14 +53,14 @@ class ClusterConnection(Protocol):
 
 
 class ClusterMonitor:
-    """The nodes of one address, and the thread that probes them while there is a need. Thread-safe."""
+    """The servers of one address, and the thread that probes them while there is a need. Thread-safe."""
 
     def __init__(self, address: AmqpAddress) -> None:
         self._address = address
         self.has_choice = len(set(address.endpoints)) > 1
-        """Whether the address names several nodes. Otherwise nothing is probed."""
+        """Whether the address names several servers. Otherwise nothing is probed."""
         self._failed_at: dict[Endpoint, float] = {}
-        """The monotonic time at which each node last failed."""
+        """The monotonic time at which each server last failed."""
         self._refused_until = 0.0
         """The monotonic time until which nothing is probed, because the server refused a probe. 0 if it never has."""
         self._reset_state()
@@ -70,14 +70,14 @@ class ClusterMonitor:
         # Reentrant, because a signal handler may publish on a thread that holds it.
         self._lock = threading.RLock()
         self._connections: weakref.WeakSet[ClusterConnection] = weakref.WeakSet()
-        self._suspects: set[Endpoint] = set()
-        """The nodes to which a request has timed out, and which the thread probes in its next turn."""
+        self._timed_out: set[Endpoint] = set()
+        """The servers to which a request has timed out, and which the thread probes in its next round."""
         self._wakeup = threading.Event()
         self._is_running = False
 
     def order(self, last: Endpoint | None) -> list[Endpoint]:
-        """Return the nodes in the order of the failover strategy, but those that failed recently last."""
-        # All nodes without a recent failure get the same key, so the sort keeps the strategy's order among them.
+        """Return the servers in the order of the failover strategy, but those that failed recently last."""
+        # All servers without a recent failure get the same key, so the sort keeps the strategy's order among them.
         forgotten_at = time.monotonic() - _AVOIDED_S
         return sorted(
             self._address.order(last),
@@ -85,11 +85,11 @@ class ClusterMonitor:
         )
 
     def avoid(self, endpoint: Endpoint) -> None:
-        """Let new connections try the other nodes first."""
+        """Let new connections try the other servers first."""
         self._failed_at[endpoint] = time.monotonic()
 
     def register(self, connection: ClusterConnection) -> None:
-        """Have a connection failed when its node is left. Call this when it connects, and when it starts to receive."""
+        """Have a connection failed when its server is left. Call this when it connects or starts to receive."""
         if not self.has_choice:
             return
         with self._lock:
@@ -101,19 +101,19 @@ class ClusterMonitor:
         """Forget a closed connection. The thread ends if no other needs it."""
         with self._lock:
             self._connections.discard(connection)
-            if self._is_running and not self._receiving_nodes():
+            if self._is_running and not self._receiving_servers():
                 self._wakeup.set()
 
     def probe_now(self) -> None:
-        """Probe the nodes that connections receive from without waiting for the interval."""
+        """Probe the servers that connections receive from without waiting for the interval."""
         self._wakeup.set()
 
-    def suspect(self, endpoint: Endpoint) -> None:
-        """Probe a node in the background, because a request to it has timed out."""
+    def note_timeout(self, endpoint: Endpoint) -> None:
+        """Probe a server in the background, because a request to it has timed out."""
         if not self.has_choice:
             return
         with self._lock:
-            self._suspects.add(endpoint)
+            self._timed_out.add(endpoint)
             self._wakeup.set()
             self._start()
 
@@ -126,20 +126,20 @@ class ClusterMonitor:
             threading.Thread(target=self._run, name="celeriac-probes", daemon=True).start()
             self._is_running = True
 
-    def _receiving_nodes(self) -> set[Endpoint]:
-        """Return the nodes from which connections receive. The caller holds the lock."""
+    def _receiving_servers(self) -> set[Endpoint]:
+        """Return the servers from which connections receive. The caller holds the lock."""
         endpoints = [connection.endpoint for connection in self._connections if connection.is_receiving]
         return {endpoint for endpoint in endpoints if endpoint is not None}
 
     def _run(self) -> None:
-        """Probe the suspected nodes and those that connections receive from, and end when there are none."""
-        probes: dict[Endpoint, NodeProbe] = {}
+        """Probe the servers that have timed out or that connections receive from, and end when there are none."""
+        probes: dict[Endpoint, ServerProbe] = {}
         while True:
             self._wakeup.wait(_TIMEOUTS_PER_INTERVAL * self._address.timeout_s)
             with self._lock:
                 self._wakeup.clear()
-                due = self._suspects | self._receiving_nodes()
-                self._suspects = set()
+                due = self._timed_out | self._receiving_servers()
+                self._timed_out = set()
                 self._is_running = bool(due)
 
             for endpoint in probes.keys() - due:
@@ -148,27 +148,27 @@ class ClusterMonitor:
                 return
 
             for endpoint in due:
-                probe = probes.setdefault(endpoint, NodeProbe(self._address, endpoint))
+                probe = probes.setdefault(endpoint, ServerProbe(self._address, endpoint))
                 self._examine_if_permitted(endpoint, probe)
 
-    def _examine_if_permitted(self, endpoint: Endpoint, probe: NodeProbe) -> None:
+    def _examine_if_permitted(self, endpoint: Endpoint, probe: ServerProbe) -> None:
         if time.monotonic() < self._refused_until:
             return
         try:
             self._examine(endpoint, probe)
         except (StoreRejected, StoreMisconfigured) as exc:
             if not self._refused_until:
-                text = "a RabbitMQ node that is cut off from its cluster may go unnoticed, because queue %s cannot be used: %s"
+                text = "a RabbitMQ server that is cut off from its cluster may go unnoticed, because queue %s cannot be used: %s"
                 log.warning(text, PROBE_QUEUE, exc, extra={"action": "amqp_no_probe"})
             self._refused_until = time.monotonic() + _REFUSED_S
 
-    def _examine(self, endpoint: Endpoint, probe: NodeProbe) -> None:
-        """Probe one node, and leave it if the rule in the module's docstring says so. Raises as `NodeProbe.check`."""
+    def _examine(self, endpoint: Endpoint, probe: ServerProbe) -> None:
+        """Probe one server, and leave it if the rule of this module says so. Raises as `ServerProbe.check`."""
         if probe.check() is not Health.FAILING:
             return
 
-        serving = self._find_serving_node(but=endpoint)
-        # The node is probed again, because the other one may have passed only since an election has ended meanwhile.
+        serving = self._find_serving(but=endpoint)
+        # The server is probed again, because the other one may have passed only since an election has ended meanwhile.
         if serving is None or probe.check() is not Health.FAILING:
             return
 
@@ -179,15 +179,15 @@ class ClusterMonitor:
         with self._lock:
             leaving = [connection for connection in self._connections if connection.endpoint == endpoint]
         if leaving:
-            log.warning("%s; leaving the former", reason, extra={"action": "amqp_node_left"})
+            log.warning("%s; leaving the former", reason, extra={"action": "amqp_server_left"})
         for connection in leaving:
             connection.leave(endpoint, reason)
 
-    def _find_serving_node(self, but: Endpoint) -> Endpoint | None:
+    def _find_serving(self, but: Endpoint) -> Endpoint | None:
         for endpoint in self.order(but):
             if endpoint == but:
                 continue
-            with closing(NodeProbe(self._address, endpoint)) as probe:
+            with closing(ServerProbe(self._address, endpoint)) as probe:
                 if probe.check() is Health.SERVING:
                     return endpoint
             self.avoid(endpoint)

@@ -50,7 +50,7 @@ class ConnectionWakeup:
         self._poller.register(self._pipe.fileno(), READABLE)
         self._is_set = False
         self._lock = threading.RLock()
-        """Keeps the flag and the pipe in step. A byte without the flag would never be read, and the waiter would spin."""
+        """Keeps the flag and the pipe in sync. A byte without the flag would never be read, and the waiter would spin."""
 
     def __del__(self) -> None:
         self.close()
@@ -156,7 +156,7 @@ class AmqpConnection:
         self._reading = ReadCoordinator(self._read, self._writing)
         """Elects the one thread that may dispatch events and tear down the connection."""
         self._mutex = self._reading.mutex
-        """Guards changes to the socket attribute and the channels. Unlike `_writing`, it is held only briefly."""
+        """Protects changes to the socket attribute and the channels. Unlike `_writing`, it is held only briefly."""
         self._reader_thread = 0
         """The thread that waits on the descriptor. It needs no wakeup for events that it reads itself."""
         self._opening = self.new_lock()
@@ -190,7 +190,7 @@ class AmqpConnection:
         return self._reading.wait(awaited, deadline, self.peer, leads)
 
     def _read_available(self) -> bool:
-        """Read without waiting, unless another thread is reading. Return True if a channel owner received an event."""
+        """Read without waiting, unless another thread is reading. Return True if an opener received an event."""
         return bool(self._reading.try_lead(self._drain))
 
     def _drain(self) -> bool:
@@ -256,7 +256,7 @@ class AmqpConnection:
         return True
 
     def _dispatch(self) -> bool:
-        """Pass the parsed events to the connection or their channels. Return whether a channel owner received one."""
+        """Pass the parsed events to the connection or their channels. Return whether an opener received one."""
         dispatched = False
         events = self._events
         channels = self._channels
@@ -274,7 +274,7 @@ class AmqpConnection:
                 channel.on_event(event)
                 dispatched = True
             elif type(event) is Method and event.class_id == _CLASS_CHANNEL and self._channel_event(channel, event):
-                # Of these methods, only the closing of its channel concerns the owner.
+                # Of these methods, only the closing of its channel concerns the opener.
                 dispatched = dispatched or not channel.is_open
             elif channel.receive(event):
                 dispatched = True
@@ -337,7 +337,8 @@ class AmqpConnection:
             reason = error_from_reply(parsed.reply_code or 0, replies.as_text(parsed.reply_text), self.peer)
             sock = self._sock
             if sock is not None:
-                # A node that shuts down closes the socket at once. Its reason says more than a write that fails on that.
+                # A server that shuts down closes the socket at once. Its reason says more than a write that fails on
+                # that.
                 self._fatal_error = reason
                 with suppress(*STORE_ERRORS):
                     self._write_raw(sock, methods.connection_close_ok(), CLOSE_S)
@@ -365,7 +366,7 @@ class AmqpConnection:
         if wakeup is None:
             return
         # The reader needs no wakeup for events that it has dispatched itself, as the current reading thread.
-        is_news_to_reader = error is not None or self._reading.owner != self._reader_thread
+        is_news_to_reader = error is not None or self._reading.thread_id != self._reader_thread
         if is_news_to_reader:
             wakeup.notify()
 

@@ -18,9 +18,9 @@ T = TypeVar("T")
 class DeclarationLock:
     """Lets one thread at a time declare. A slow server gets its time as long as it keeps replying.
 
-    The server takes a minute to create a quorum queue while a node is silent. So that threads do not each wait for that
-    in turn, `run` raises StoreUnavailable if the holder has failed meanwhile. Declarations are idempotent, so the
-    next caller continues where that one gave up.
+    A cluster takes a minute to create a quorum queue while one of its servers is silent. So that threads do not each
+    wait for that one after another, `run` raises StoreUnavailable if the thread before it has failed meanwhile.
+    Declarations are idempotent, so the next caller continues where that one gave up.
     """
 
     def __init__(self, connection: SharedAmqpConnection) -> None:

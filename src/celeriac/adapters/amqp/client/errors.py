@@ -80,7 +80,7 @@ _BY_REASON: tuple[tuple[int, str, type[Exception], str], ...] = (
         NOT_FOUND,
         "is down or inaccessible",
         StoreUnavailable,
-        "the node that hosts this queue is unavailable; try again",
+        "the server that hosts this queue is unavailable; try again",
     ),
     (
         INTERNAL_ERROR,
@@ -182,6 +182,7 @@ def connection_error(text: str, *, maybe_done: bool) -> StoreUnavailable:
 def is_deleted(error: Exception) -> bool:
     """Return whether the server refused a request because the queue does not exist.
 
-    The code is not enough to tell, because a classic queue on a lost node of the cluster is refused with the same code.
+    The code is not enough to tell, because a classic queue on a lost server of the cluster is refused with the same
+    code.
     """
     return isinstance(error, ChannelRefused) and error.code == NOT_FOUND and "no queue" in error.reason

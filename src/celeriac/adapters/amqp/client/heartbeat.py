@@ -20,7 +20,7 @@ from typing import Protocol
 from celeriac._core.system.fork import after_fork
 
 _EXTERNAL_TICK_S = 1.5
-"""A connection whose `heartbeat_tick` was called this recently is skipped: its owner calls it about once a second."""
+"""A connection whose `heartbeat_tick` was called this recently is skipped: its user calls it about once a second."""
 _CHECKS_PER_INTERVAL = 4.0
 _CHECK_INTERVAL_MAX_S = 2.5
 

@@ -40,7 +40,7 @@ class ReadCoordinator:
         self._writing = writing
         # Held only briefly. Reentrant, because a signal handler may enter on the same thread.
         self.mutex = threading.RLock()
-        self.owner = 0
+        self.thread_id = 0
         """The id of the reading thread, or 0."""
         self._followers: list[PendingReply] = []
         """The awaited reply of each sleeping thread that is willing to become the leader."""
@@ -56,19 +56,19 @@ class ReadCoordinator:
         me = threading.get_ident()
         # This thread may already be reading or writing, as when a signal handler has interrupted it. A writer must not
         # read, because a read may have to tear down the connection, which needs the write lock.
-        if me in (self.owner, self._writing.owner):
+        if me in (self.thread_id, self._writing.owner):
             return None
 
         try:
             with self.mutex:
-                if self.owner:
+                if self.thread_id:
                     return None
-                self.owner = me
+                self.thread_id = me
             return call(*args)
         finally:
-            if self.owner == me:
+            if self.thread_id == me:
                 with self.mutex:
-                    self.owner = 0
+                    self.thread_id = 0
                     self._wake_follower(None)
 
     def wait(self, awaited: PendingReply, deadline: float, peer: str, leads: bool = True) -> bool:
@@ -77,7 +77,7 @@ class ReadCoordinator:
         With `leads`, this thread reads for all whenever no other does. Raises StoreUnavailable, and any error from
         `read`.
         """
-        if self.owner == threading.get_ident():
+        if self.thread_id == threading.get_ident():
             raise connection_error(
                 f"this thread is already waiting for {peer} (in a signal handler?); try again", maybe_done=True
             )
@@ -129,7 +129,7 @@ class ReadCoordinator:
 
         with self.mutex:
             awaited.wake = wake
-            if awaited.done or (leads and not self.owner):
+            if awaited.done or (leads and not self.thread_id):
                 return
             if leads:
                 self._followers.append(awaited)
@@ -140,7 +140,7 @@ class ReadCoordinator:
             with self.mutex:
                 if awaited in self._followers:
                     self._followers.remove(awaited)
-                if not self.owner:
+                if not self.thread_id:
                     # This thread may have been woken to read but will not, so pass the wakeup on.
                     self._wake_follower(awaited)
 

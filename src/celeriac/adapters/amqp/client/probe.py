@@ -1,8 +1,8 @@
-"""A test of whether one node (server) of a RabbitMQ cluster is in contact with the majority of the nodes.
+"""A test of whether one server of a RabbitMQ cluster is in contact with the majority of the servers.
 
-A node in the minority accepts connections, sends heartbeats and answers for existing queues as usual. What it cannot do
-is confirm a message for a quorum queue, so the probe publishes one. It has a connection of its own, because a resource
-alarm blocks every connection that publishes.
+A server in the minority accepts connections, sends heartbeats and answers for existing queues as usual. What it cannot
+do is confirm a message for a quorum queue, so the probe publishes one. It has a connection of its own, because a
+resource alarm blocks every connection that publishes.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from celeriac.adapters.base.errors import StoreUnavailable
 PROBE_QUEUE = "celeriac.probe"
 _ARGUMENTS = {
     "x-queue-type": "quorum",
-    # A replica on every node, so that the majority of this queue is that of the cluster.
+    # A replica on every server, so that the majority of this queue is that of the cluster.
     "x-quorum-initial-group-size": 99,
     "x-message-ttl": 1000,
-    # These override a policy, which would send expired probes to the owner's dead-letter exchange.
+    # These override a policy, which would send expired probes to the user's dead-letter exchange.
     "x-dead-letter-exchange": "",
     "x-dead-letter-routing-key": f"{PROBE_QUEUE}.discarded",
     "x-dead-letter-strategy": "at-most-once",
@@ -42,11 +42,11 @@ class Health(enum.Enum):
     SERVING = enum.auto()
     FAILING = enum.auto()
     BLOCKED = enum.auto()
-    """A resource alarm, which applies to all nodes, prevents the test."""
+    """A resource alarm, which applies to all servers, prevents the test."""
 
 
-class NodeProbe:
-    """The probe of one node. It stays connected unless a check fails. Not thread-safe."""
+class ServerProbe:
+    """The probe of one server. It stays connected unless a check fails. Not thread-safe."""
 
     def __init__(self, address: AmqpAddress, endpoint: Endpoint) -> None:
         self._address = address
@@ -75,7 +75,7 @@ class NodeProbe:
                 self._publish(opened)
             health = self._await_confirm(opened)
         except (StoreUnavailable, ProtocolError, EOFError, OSError):
-            pass  # each of these means that the node does not serve
+            pass  # each of these means that the server does not serve
         finally:
             if health is Health.FAILING:
                 self.close()

@@ -39,7 +39,7 @@ _WRITE_BYTES = 1 << 17
 _RECENT_USE_S = 0.02
 _STALLED_CHANNELS_MAX = 3
 """After this many channels in a row without a confirm, the connection is replaced too. Behind a load balancer, that is
-the only way to reach another node of the cluster.
+the only way to reach another server of the cluster.
 """
 _BLOCKED_PROBE_S = 1.0
 
@@ -99,7 +99,7 @@ class _Batch:
 
 
 class _ConfirmChannel:
-    """A channel in confirm mode and its unconfirmed messages. The publisher's lock guards the attributes."""
+    """A channel in confirm mode and its unconfirmed messages. The publisher's lock protects the attributes."""
 
     channel: AmqpChannel
 
@@ -122,7 +122,7 @@ class AmqpPublisher:
     def __init__(self, connection: SharedAmqpConnection) -> None:
         self.connection = connection
         self.publish_unconfirmed: Callable[[Sequence[Outgoing]], None] | None = None
-        """Set if the connection has an `UnconfirmedPublisher`, which its owner flushes before it closes."""
+        """Set if the connection has an `UnconfirmedPublisher`, which the broker flushes before it closes."""
         self._reset_state()
         _publishers.add(self)
 
@@ -130,7 +130,7 @@ class AmqpPublisher:
         self._order = self.connection.new_lock()
         """Held while messages are numbered and written, so that both orders match."""
         self._lock = threading.RLock()
-        """Guards the attributes below and the counters of batches. Held only briefly."""
+        """Protects the attributes below and the counters of batches. Held only briefly."""
         self._channel: _ConfirmChannel | None = None
         """The channel for new calls."""
         self._stalled_channels = 0
@@ -447,7 +447,7 @@ def _nacked_error(peer: str, batch: _Batch) -> StoreUnavailable:
     destination = describe_destination(batch.items[min(batch.nacked)])
     made = Nacked(
         f"{peer} did not accept {len(batch.nacked)} of {len(batch.items)} messages ({destination}): the queue is full "
-        "(max-length with reject-publish), or the node that hosts it is unavailable; try again later"
+        "(max-length with reject-publish), or the server that hosts it is unavailable; try again later"
     )
     made.nacked = tuple(batch.nacked)
     made.unsent = (*batch.nacked, *batch.returned)

@@ -5,7 +5,7 @@ channels (the leader/follower pattern). No reader thread is needed, and a reply 
 
 A program may still dedicate a thread to reading, as a worker's node does. That thread, the *reader*, waits on `fileno`
 in its event loop and calls `poll_events`. The base class in `connection.py` has the reading, the writing and the
-attributes that they need. In this module, a *node* is otherwise one server of a RabbitMQ cluster.
+attributes that they need.
 """
 
 from __future__ import annotations
@@ -62,8 +62,8 @@ class SharedAmqpConnection(AmqpConnection):
     All methods are thread-safe, and every wait has a timeout. The methods are `shielded`: the exception of a task's
     time limit is deferred until they return.
 
-    Channel owners receive events (`on_event`) on whichever thread is reading. A callback may send, but must not wait
-    for the server.
+    The opener of a channel receives its events (`on_event`) on whichever thread is reading. A callback may send, but
+    must not wait for the server.
     """
 
     def __init__(self, address: AmqpAddress, name: str, heartbeat_s: float | None = None) -> None:
@@ -86,17 +86,17 @@ class SharedAmqpConnection(AmqpConnection):
         """The epoch of the connection on which `round_trip_s` was measured."""
         _connections.add(self)
 
-    # ---------------------------------------------------------------- the choice of a node
+    # ---------------------------------------------------------------- the choice of a server
 
     @property
     def endpoint(self) -> Endpoint | None:
-        """The node to which the connection is open, or None."""
+        """The server to which the connection is open, or None."""
         return self._endpoint if self.is_open else None
 
     def start_receiving(self) -> None:
-        """Declare that the connection waits for deliveries, so that its node is probed at intervals until `close`.
+        """Declare that the connection waits for deliveries, so that its server is probed at intervals until `close`.
 
-        A node that is cut off from its cluster just sends no deliveries, which causes no timeout, so only a probe can
+        A server that is cut off from its cluster just sends no deliveries, which causes no timeout, so only a probe can
         notice it (`cluster.py`). From now on the socket also counts as used even without a channel, so no other
         connection object takes it over as its `spare`.
         """
@@ -106,7 +106,7 @@ class SharedAmqpConnection(AmqpConnection):
             self.cluster.register(self)
 
     def leave(self, endpoint: Endpoint, reason: str) -> None:
-        """Fail the connection if it is open to `endpoint`. The next use prefers the other nodes."""
+        """Fail the connection if it is open to `endpoint`. The next use prefers the other servers."""
         sock = self._sock
         if sock is not None and self._endpoint == endpoint:
             self.cluster.avoid(endpoint)
@@ -205,7 +205,7 @@ class SharedAmqpConnection(AmqpConnection):
     def open_channel(self, on_event: OnEvent = ignore_event, timeout_s: float | None = None) -> AmqpChannel:
         """Open a channel, connecting first if necessary. Raises StoreUnavailable, StoreMisconfigured.
 
-        `on_event` receives unsolicited events, and one `ChannelEnded` unless the owner closes the channel itself.
+        `on_event` receives unsolicited events, and one `ChannelEnded` unless the opener closes the channel itself.
         """
         if self._sock is not None:
             # The connection may have been lost while idle.
@@ -261,7 +261,7 @@ class SharedAmqpConnection(AmqpConnection):
                 if not each.done:
                     self.wait_for_reply(each, min(deadline, time.monotonic() + bound_s), bound_s)
         except BaseException as exc:
-            # Later requests would wait behind the unanswered one, so the channel is dropped unless its owner receives
+            # Later requests would wait behind the unanswered one, so the channel is dropped unless its opener receives
             # events on it. After an unanswered basic.get it is always dropped, or a late message would stay on it.
             awaits_message = any(each.expects is spec.Basic.GetOk and not each.done for each in awaited)
             if awaits_message or channel.on_event is ignore_event:
@@ -285,7 +285,7 @@ class SharedAmqpConnection(AmqpConnection):
         """Wait until `awaited` is resolved, possibly with an error.
 
         The *silence limit* is how long the server may send nothing at all while a request is outstanding. The wait is
-        divided into steps of half that limit. A step without the reply ends in one of three ways:
+        divided into intervals of half that limit. An interval without the reply ends in one of three ways:
 
         - The server has sent nothing at all for the silence limit, and no alarm explains that. The connection is
           failed, unless it holds tasks and has heartbeats.
@@ -324,7 +324,7 @@ class SharedAmqpConnection(AmqpConnection):
                 made = connection_error(f"{text}; {hint}", maybe_done=True)
 
                 if not alarm and self._endpoint is not None:
-                    self.cluster.suspect(self._endpoint)
+                    self.cluster.note_timeout(self._endpoint)
                 if is_silent and not alarm and sock is not None:
                     timeouts.record_silence()
                     self._fail(sock, made)
@@ -405,7 +405,7 @@ class SharedAmqpConnection(AmqpConnection):
 
     @shielded
     def poll_events(self, wait_s: float = 0.0, is_reader: bool = False) -> bool:
-        """Read and dispatch input, and return whether a channel owner received an event.
+        """Read and dispatch input, and return whether the opener of a channel received an event.
 
         If another thread is reading, or `has_reader` is set, this waits for that thread instead.
 

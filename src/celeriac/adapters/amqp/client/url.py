@@ -1,7 +1,7 @@
 """Parsing and validation of RabbitMQ URLs and transport options.
 
 The schemes are ``amqp://``, ``amqps://`` and ``pyamqp://``. Several URLs (a list, or ``a;b``) name interchangeable
-nodes of one cluster.
+servers of one cluster.
 """
 
 from __future__ import annotations
@@ -190,7 +190,7 @@ def _parse_vhost(urls: Sequence[Url], merged_options: Mapping[str, Any]) -> str:
     named = {each.path for each in urls if each.path}
     if len(named) > 1:
         raise StoreMisconfigured(
-            f"{mask_url(urls[0].text)!r} and the other URLs name several virtual hosts, {', '.join(sorted(named))}: the nodes of "
+            f"{mask_url(urls[0].text)!r} and the other URLs name several virtual hosts, {', '.join(sorted(named))}: the servers of "
             "one cluster must use the same one"
         )
     return next(iter(named), "") or str(merged_options.get("virtual_host") or DEFAULT_VHOST)

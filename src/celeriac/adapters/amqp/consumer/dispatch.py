@@ -173,16 +173,16 @@ def count_crashes(crashes: int, was_running: bool, owner: str | None, instance: 
     return crashes + 1 if ran_in_another_node else crashes
 
 
-def history_after(marks: DeliveryMarks, was_held: bool, returns: int) -> int:
+def history_after(marks: DeliveryMarks, was_in_hold_queue: bool, returns: int) -> int:
     """Return the run history of a message that has just arrived.
 
     Args:
         marks: The marks of the copy that arrived.
-        was_held: It comes back from a hold queue, so its worker was lost.
+        was_in_hold_queue: It comes back from a hold queue, so its worker was lost.
         returns: How often the server has requeued this copy. The caller passes 0 if this process requeued it itself.
     """
     history = marks.history
-    if was_held:
+    if was_in_hold_queue:
         cause = Cause.WORKER_LOST if marks.running else Cause.REDELIVERED
         history = after(history, cause)
     elif returns:
@@ -212,7 +212,7 @@ def is_orphan_needless(*, has_ended: bool, is_from_hold_queue: bool) -> bool:
 
     An orphan is a relayed copy for which no delivery waits, because the original was settled first, or stayed in its
     place after the relay seemed to have failed. It is needless if the task has ended, or if it comes straight from this
-    node's hold queue. But an orphan that has left the hold queue may have been claimed by another node meanwhile. It
+    node's hold queue. But an orphan that has left the hold queue may have been taken by another node meanwhile. It
     then supersedes the original, and may be the only copy that can still run.
     """
     return has_ended or is_from_hold_queue
@@ -233,9 +233,9 @@ class DeliveryDispatcher:
         """This process's earlier owner ids."""
 
         self.is_node = False
-        """Whether this process is a worker node. Only nodes run tasks, so only they record the start of suspects."""
+        """Whether this process is a worker node. Only nodes run tasks, so only they record the start of a task."""
         self.must_dedup = False
-        """Whether a state store exists in which possible duplicates must be claimed."""
+        """Whether a state store exists in which possible duplicates must be recorded."""
 
         self.on_delayed_arrival: Callable[[Message], None] = lambda _message: None
         """Called for each delivery with a due time. It must not block."""
@@ -322,7 +322,7 @@ class DeliveryDispatcher:
             key, message, head, marks, frame.header, inbound, frame.delivery_tag, consumer, frame.redelivered, now
         )
 
-        self.table.held[key] = delivery
+        self.table.deliveries[key] = delivery
         consumer.unacked += 1
         feed.unacked += 1
 
@@ -352,7 +352,7 @@ class DeliveryDispatcher:
         requeues = max(int(delivery.redelivered), delivery_count)
         was_dead_lettered = bool(deaths)
         owner = self._previous_owner(delivery, deaths)
-        is_suspect = self._count_earlier_deliveries(delivery, requeues, owner)
+        maybe_started = self._count_earlier_deliveries(delivery, requeues, owner)
         came_back = requeues > 0 or was_dead_lettered
 
         eta_at = delivery.message.eta_at
@@ -369,7 +369,7 @@ class DeliveryDispatcher:
         delivery.needs_dedup = self.must_dedup and may_be_duplicate
 
         if self.is_node:
-            delivery.is_suspect = is_suspect or delivery.crashes > 0
+            delivery.maybe_started = maybe_started or delivery.crashes > 0
             # A crash that was counted just now is provisional, because the owner may only have lost its connection.
             # Setting `owner` requests the check that ends in `resolve_owner`.
             if owner is not None and delivery.crashes > delivery.marks.crashes:
@@ -408,11 +408,11 @@ class DeliveryDispatcher:
         delivery.redelivered = earlier_attempts > 0
 
         delivery.crashes = count_crashes(marks.crashes, marks.running, owner, self.instance)
-        delivery.history = history_after(marks, was_held=owner is not None, returns=unexplained_requeues)
+        delivery.history = history_after(marks, was_in_hold_queue=owner is not None, returns=unexplained_requeues)
         # The mark says that the task runs here only if the copy is in this node's hold queue. On a copy from any other
         # queue, it refers to an earlier owner.
         delivery.is_running = marks.running and delivery.consumer.feed.is_hold
-        return marks.suspect or marks.running or owner is not None or unexplained_requeues > 0
+        return marks.maybe_started or marks.running or owner is not None or unexplained_requeues > 0
 
     def dispatch(self, disposition: Disposition, delivery: UnackedDelivery) -> None:
         """Pass a delivery to its next state."""
@@ -431,37 +431,37 @@ class DeliveryDispatcher:
         """Dispatch a delivery that is due.
 
         If a failed publish may have left a copy of it on the server (`may_be_copied`), another node may run that copy.
-        The delivery is then treated as a redelivery: it is claimed first, and marked as a possible repeat.
+        The delivery is then treated as a redelivery: it is deduplicated first, and marked as a possible repeat.
         """
         if delivery.may_be_copied:
             delivery.may_be_copied = False
-            delivery.is_suspect = self.is_node
+            delivery.maybe_started = self.is_node
             delivery.needs_dedup = self.must_dedup
             _mark_as_repeat(delivery)
         self.dispatch(Disposition.DELIVER, delivery)
 
-    def resolve_claim(self, disposition: Disposition, delivery: UnackedDelivery, result: DedupResult) -> None:
-        """Apply the result of a claim: discard the delivery, or dispatch it."""
-        self.discard_if_superseded(delivery, result.claim.copy)
-        if self.table.held.get(delivery.key) is not delivery:
+    def resolve_dedup(self, disposition: Disposition, delivery: UnackedDelivery, result: DedupResult) -> None:
+        """Apply the result of a deduplication: discard the delivery, or dispatch it."""
+        self.discard_if_superseded(delivery, result.record.copy)
+        if self.table.deliveries.get(delivery.key) is not delivery:
             return
         delivery.needs_dedup = False
         if result.is_repeat:
             _mark_as_repeat(delivery)
-            # A message that this node requeued unstarted is normally no suspect. But the store shows that another node
-            # has had it since, and may have started its task.
-            delivery.is_suspect |= delivery.was_requeued_here
+            # A message that this node requeued unstarted normally does not count as maybe started. But the store shows
+            # that another node has had it since, and may have started its task.
+            delivery.maybe_started |= delivery.was_requeued_here
         self.dispatch(disposition, delivery)
 
     def discard_if_superseded(self, delivery: UnackedDelivery, taken: CopyId) -> None:
         """Discard a delivery if the copy that the store names supersedes the one that is held now."""
-        if self.table.held.get(delivery.key) is delivery and is_superseded(delivery.copy_id, taken):
+        if self.table.deliveries.get(delivery.key) is delivery and is_superseded(delivery.copy_id, taken):
             _log_discard(delivery.message, delivery.copy_id.text(), taken.text(), "was taken")
             self.drop(delivery)
 
     def resolve_owner(self, delivery: UnackedDelivery, *, owner_died: bool) -> None:
         """Apply the result of an owner check: count the crash if the owner died, then dispatch the delivery."""
-        if self.table.held.get(delivery.key) is not delivery:
+        if self.table.deliveries.get(delivery.key) is not delivery:
             return
         delivery.owner = ""
         if not owner_died:
@@ -502,7 +502,7 @@ class DeliveryDispatcher:
 
             self._last_turns[queue] = next(self._turns)
             is_single_active = ready_queue[0].consumer.feed.is_single_active
-            available_count = self._count_in_turn(ready_queue) if is_single_active else len(ready_queue)
+            available_count = self._count_in_order(ready_queue) if is_single_active else len(ready_queue)
             for _ in range(min(limit - len(deliveries), available_count)):
                 delivery = ready_queue.popleft()
                 delivery.is_handed_out = True
@@ -510,21 +510,21 @@ class DeliveryDispatcher:
         return deliveries
 
     def withdraw(self, feed: QueueFeed, deliveries: Container[UnackedDelivery]) -> None:
-        """Keep some of a task queue's ready deliveries from being handed out. The caller must release them."""
+        """Keep some of a task queue's ready deliveries from being handed out. The caller must requeue them."""
         others = [delivery for delivery in feed.ready if delivery not in deliveries]
         feed.ready.clear()
         feed.ready.extend(others)
 
-    def _count_in_turn(self, ready_queue: deque[UnackedDelivery]) -> int:
-        """Count the ready deliveries that arrived before the queue's oldest delivery that still needs a claim.
+    def _count_in_order(self, ready_queue: deque[UnackedDelivery]) -> int:
+        """Count the ready deliveries that arrived before the queue's oldest delivery that is not deduplicated yet.
 
         A queue with a single active consumer delivers to one consumer at a time, to keep its tasks in order. Only these
-        deliveries are handed out from such a queue, so that none overtakes the delivery that waits for its claim.
+        deliveries are handed out from such a queue, so that none overtakes the delivery that waits for the state store.
         """
         queue = ready_queue[0].message.queue
         unclaimed_keys = [
             delivery.key
-            for delivery in self.table.held.values()
+            for delivery in self.table.deliveries.values()
             if delivery.needs_dedup and delivery.message.queue == queue
         ]
         if not unclaimed_keys:
@@ -536,14 +536,14 @@ class DeliveryDispatcher:
         """Dispatch the kept deliveries that are due at the Unix time `now`."""
         heap = self._kept_deliveries
         while heap and heap[0].due_at <= now:
-            delivery = self.table.held.get(heappop(heap).key)
+            delivery = self.table.deliveries.get(heappop(heap).key)
             if delivery is not None:
                 self.offer(delivery)
 
     @property
     def next_due_at(self) -> float | None:
         """The Unix time at which the next kept delivery is due, or None."""
-        while self._kept_deliveries and self._kept_deliveries[0].key not in self.table.held:
+        while self._kept_deliveries and self._kept_deliveries[0].key not in self.table.deliveries:
             heappop(self._kept_deliveries)
         return self._kept_deliveries[0].due_at if self._kept_deliveries else None
 
@@ -585,8 +585,8 @@ class DeliveryDispatcher:
         if key is None:
             return False
 
-        # It is removed here and added again below, because `table.held` is in the order of `received_at`.
-        delivery = table.held.pop(key)
+        # It is removed here and added again below, because `table.deliveries` is in the order of `received_at`.
+        delivery = table.deliveries.pop(key)
         if marks.copy not in table.unconfirmed:
             self.done.append((delivery.inbound, delivery.tag))
         else:
@@ -606,7 +606,7 @@ class DeliveryDispatcher:
         delivery.copy = ""
         delivery.received_at = time.monotonic()
         delivery.is_running = marks.running and consumer.feed.is_hold
-        table.held[key] = delivery
+        table.deliveries[key] = delivery
         return True
 
     def _handle_event(self, inbound: InboundChannel, event: object) -> None:
@@ -660,7 +660,7 @@ def _mark_as_repeat(delivery: UnackedDelivery) -> None:
 def _insert_ready(delivery: UnackedDelivery) -> None:
     """Insert a delivery in order into the ready queue. Checks may have delayed it, and interrupted tasks go first."""
     ready_queue = delivery.consumer.feed.ready
-    # An interrupted task finds its place from the front, by `sort_key`.
+    # An interrupted task finds its position from the front, by `sort_key`.
     if delivery.is_fetched or delivery.crashes:
         position = sum(1 for _ in takewhile(lambda neighbor: neighbor.sort_key < delivery.sort_key, ready_queue))
         ready_queue.insert(position, delivery)

@@ -167,7 +167,9 @@ class FrontQueues:
         with table.lock:
             push.process_incoming()
             count = min(
-                count, _FETCHED_MAX - sum(held.is_fetched and not held.is_handed_out for held in table.held.values())
+                count,
+                _FETCHED_MAX
+                - sum(unacked.is_fetched and not unacked.is_handed_out for unacked in table.deliveries.values()),
             )
         if count <= 0:
             return

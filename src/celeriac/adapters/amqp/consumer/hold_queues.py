@@ -40,7 +40,7 @@ _LEADER_S = 1.0
 _LEADER_MAX_S = 16.0
 """The initial and the maximum time that a new hold queue may take to accept a consumer."""
 _DELETE_S = 1.5
-"""The timeout of each step of `delete_queues`."""
+"""The timeout of each request of `delete_queues`."""
 
 
 class HoldQueues:
@@ -91,9 +91,9 @@ class HoldQueues:
         """Record that messages for these hold queues were not confirmed, so that they are checked before reuse."""
         self._doubtful |= names
 
-    def ensure_queue(self, held: UnackedDelivery) -> bool:
+    def ensure_queue(self, unacked: UnackedDelivery) -> bool:
         """Return whether a hold queue is available for the delivery, creating it if necessary. Raises StoreUnavailable."""
-        task_feed = held.consumer.feed
+        task_feed = unacked.consumer.feed
         task_queue = task_feed.task_queue
         # The first call decides whether the hold queue forwards to the front queue. It does if the time to live is long
         # enough to be split, and the front queue is usable at that moment.

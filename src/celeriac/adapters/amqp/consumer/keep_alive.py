@@ -277,7 +277,7 @@ class QueueKeepAlive:
         try:
             is_empty = not isinstance(channel.call(methods.basic_get(channel.number, name), spec.Basic.GetOk), GetOk)
         finally:
-            # Closing the channel returns the message to its place. A nack may put it at the end.
+            # Closing the channel returns the message to its position. A nack may put it at the end.
             if not is_empty:
                 channel.close()
 

@@ -46,7 +46,7 @@ log = logging.getLogger("celeriac.amqp")
 
 _INTERVAL_S = 1.0
 _LOG_AGAIN_S = 300.0
-"""How often the same error is logged. A round that succeeds in between may only have skipped the step that fails."""
+"""How often the same error is logged. A round that succeeds in between may only have skipped the duty that fails."""
 _GATHER_S = 0.0005
 _BACKOFF_FIRST_S = 0.25
 """The pause after the first failed round. It doubles up to one second."""
@@ -123,15 +123,15 @@ _CANCEL_S = 1.0
 """How long a caller waits for a cancellation. The maintenance thread completes a slower one."""
 _OWNER_CHECK_S = 0.25
 """How often to check whether a missing previous owner has reconnected."""
-_IN_TURN_RELAYS = 13
+_IN_ORDER_RELAYS = 13
 """The multiple of `relay_s` after which a single active consumer relays a delivery that the node has not taken.
 
 By default, that is a third of the server's consumer_timeout.
 """
-_WAIT_STEP_S = 0.05
+_WAIT_SLICE_S = 0.05
 """How often a blocking `take` looks for deliveries that became ready without a frame from the server."""
 _UNRECORDED_S = 5.0
-"""How long suspects run without a start record after a copy failed. Each attempt may stall the node for seconds."""
+"""How long no start is recorded after a copy has failed. Each attempt may stall the node for seconds."""
 
 
 class NodeConsumer:
@@ -156,7 +156,7 @@ class NodeConsumer:
         self._publish_connection = publish_connection
         self._table = dispatcher.table
         table = dispatcher.table
-        self._connection.holds_claims = lambda: table.held
+        self._connection.holds_claims = lambda: table.deliveries
 
         self.dispatcher = dispatcher
         self.push = push
@@ -182,7 +182,7 @@ class NodeConsumer:
         self._pauses_at = 0.0
         """The monotonic time at which the maintenance thread reads the pauses again."""
         self._starting = threading.Lock()
-        """Guards changes to `queues` and to the paused queues, and the start of the maintenance thread."""
+        """Protects changes to `queues` and to the paused queues, and the start of the maintenance thread."""
         self._records_starts_at = 0.0
         """The monotonic time before which `record_start` does nothing, because it has failed."""
 
@@ -280,12 +280,12 @@ class NodeConsumer:
             if deliveries or left_s <= 0 or is_closed():
                 return deliveries
             with self._connection.reading_here():
-                self._connection.poll_events(min(left_s, _WAIT_STEP_S))
+                self._connection.poll_events(min(left_s, _WAIT_SLICE_S))
             if is_closed():
                 return []
 
-    def record_start(self, suspects: Sequence[UnackedDelivery]) -> None:
-        """Mark suspects as running on the server.
+    def record_start(self, deliveries: Sequence[UnackedDelivery]) -> None:
+        """Mark maybe-started deliveries as running on the server.
 
         If the server accepts no copies they run unmarked, because draining the queues is what ends a resource alarm.
         """
@@ -294,7 +294,7 @@ class NodeConsumer:
 
         try:
             with self._connection.reading_here():
-                self._relay.record_start(suspects)
+                self._relay.record_start(deliveries)
                 self.push.flush_acks()
         except (OperationalError, ImproperlyConfigured) as exc:
             if self._connection.is_open:
@@ -318,9 +318,12 @@ class NodeConsumer:
 
         with self._table.lock:
             stopped = [
-                held
-                for held in self._table.held.values()
-                if held.is_running and not held.is_start_recorded and held.is_handed_out and held.key not in running
+                unacked
+                for unacked in self._table.deliveries.values()
+                if unacked.is_running
+                and not unacked.is_start_recorded
+                and unacked.is_handed_out
+                and unacked.key not in running
             ]
         unmarked = self._unmarked()
 
@@ -335,15 +338,15 @@ class NodeConsumer:
     def _unmarked(self) -> list[UnackedDelivery]:
         """Return the running deliveries that should be marked as running but are not yet."""
         with self._table.lock:
-            found = [self._table.held.get(key) for key in self._running]
+            found = [self._table.deliveries.get(key) for key in self._running]
 
         unmarked: list[UnackedDelivery] = []
-        for held in found:
-            if held is None or held.is_running:
+        for unacked in found:
+            if unacked is None or unacked.is_running:
                 continue
-            is_movable = not held.copy and not held.is_stuck
-            if is_movable and held.consumer.feed.is_hold:
-                unmarked.append(held)
+            is_movable = not unacked.copy and not unacked.is_stuck
+            if is_movable and unacked.consumer.feed.is_hold:
+                unmarked.append(unacked)
         return unmarked
 
     # ---------------------------------------------------------------- the maintenance thread
@@ -373,15 +376,15 @@ class NodeConsumer:
     def _run_round(self) -> float:
         """Run one maintenance round and return the seconds until the next.
 
-        If steps fail, the rest still run while the connection is open, and the first error is raised.
+        If some of its duties fail, the rest still run while the connection is open, and the first error is raised.
         """
         self._publish_connection.heartbeat_tick()
         self._connection.heartbeat_tick()
 
         error: BaseException | None = None
-        steps = (
+        duties = (
             self.push.discard_stalled_channels,
-            self._withdraw_lost_claims,
+            self._withdraw_lost_records,
             self._reconnect,
             self._process_received,
             self._poll_front_queues,
@@ -393,10 +396,10 @@ class NodeConsumer:
             self._watch_refusals,
         )
 
-        for step in steps:
+        for duty in duties:
             try:
-                step()
-            except Exception as exc:  # noqa: BLE001 - one bad message or queue must not stop the other steps
+                duty()
+            except Exception as exc:  # noqa: BLE001 - one bad message or queue must not stop the other duties
                 error = error or exc
                 if not self._connection.is_open:
                     break
@@ -406,7 +409,7 @@ class NodeConsumer:
         if self._relay.missing:
             # Some deliveries wait for the decision whether the node that held them before is dead.
             return _OWNER_CHECK_S
-        return FRONT_POLL_S if self._table.held else _INTERVAL_S
+        return FRONT_POLL_S if self._table.deliveries else _INTERVAL_S
 
     def _watch_refusals(self) -> None:
         if not self._state.is_down:
@@ -421,16 +424,16 @@ class NodeConsumer:
         self._relay.work()
         self._relay.relay_urgent()
 
-    def _withdraw_lost_claims(self) -> None:
-        """Remove from the state store the claims on copies that the server may have lost in a crash.
+    def _withdraw_lost_records(self) -> None:
+        """Remove from the state store the dedup records of copies that the server may have lost in a crash.
 
-        Such a claim records that a copy was taken, and would make a worker discard the message that the copy replaced
-        (`celeriac.adapters.amqp.dedupe`). This step comes before reconnecting, because the server may be down, and the
-        claims must be gone when it is back.
+        Such a record says that a copy was taken, and would make a worker discard the message that the copy replaced
+        (`celeriac.adapters.amqp.dedupe`). This comes before reconnecting, because the server may be down, and the
+        records must be gone when it is back.
         """
         with self._table.lock:
             self.push.process_incoming()
-        self._relay.withdraw_lost_claims()
+        self._relay.withdraw_lost_records()
 
     def _reconnect(self) -> None:
         """Reconnect if necessary, and restore the consumers of the hold queues. `take` restores the others."""
@@ -500,7 +503,7 @@ class NodeConsumer:
         # Cancelling would hand this queue to a standby, or delete it. That has to wait until none of its deliveries is
         # handed out: a standby must not start beside a running task, and a task's retry needs its queue.
         with self._table.lock:
-            deliveries = self._table.held.values()
+            deliveries = self._table.deliveries.values()
             return not any(delivery.is_handed_out and delivery.message.queue == feed.queue for delivery in deliveries)
 
     def _may_narrow(self, feed: QueueFeed) -> bool:
@@ -524,7 +527,7 @@ class NodeConsumer:
             stalled_s=time.monotonic() - self._running_since,
             waiting_count=len(deliveries),
             running_count=len(self._running),
-            keeps_place=feed.kind == "classic",
+            keeps_position=feed.kind == "classic",
         )
 
     def _return_untaken(self, feed: QueueFeed, only: Callable[[UnackedDelivery], bool] | None = None) -> None:
@@ -534,7 +537,7 @@ class NodeConsumer:
             if not deliveries:
                 return
             self.dispatcher.withdraw(feed, deliveries)
-        self._settler.release_unwanted(sorted(deliveries, key=attrgetter("sort_key")))
+        self._settler.requeue_unwanted(sorted(deliveries, key=attrgetter("sort_key")))
 
     def return_all_untaken(self) -> None:
         """Return the untaken deliveries to the server before the connection closes. Raises a store error.
@@ -544,7 +547,7 @@ class NodeConsumer:
         for feed in list(self.push.feeds.values()):
             if feed.can_narrow:
                 self.push.cancel(feed, _CANCEL_S, then=self._return_untaken)
-        self._settler.release_unwanted(self._relay.unwanted())
+        self._settler.requeue_unwanted(self._relay.unwanted())
 
     def _relay_old(self) -> None:
         """Relay the old deliveries, those that need the mark of a running task, and those of cancelled consumers."""
@@ -553,7 +556,7 @@ class NodeConsumer:
             self._relay.move(unmarked, is_running=True)
 
         now = time.monotonic()
-        old = [delivery for delivery in self._relay.old(now - self.relay_s) if not self._keeps_place(delivery)]
+        old = [delivery for delivery in self._relay.old(now - self.relay_s) if not self._keeps_position(delivery)]
         self._close_windows(old)
         exposed = filter(self._needs_early_relay, self._relay.old(now - _SHORT_TASK_S))
 
@@ -592,21 +595,21 @@ class NodeConsumer:
             if self._may_narrow(feed) and self._relay.prepare(delivery):
                 self.push.cancel(feed, self._connection.address.timeout_s)
 
-    def _keeps_place(self, held: UnackedDelivery) -> bool:
+    def _keeps_position(self, unacked: UnackedDelivery) -> bool:
         """Return whether an old delivery is not relayed yet, so that it keeps its position in its queue.
 
         This applies to the untaken deliveries of a single active consumer. If this node dies, a standby then receives
         them in their original order.
         """
-        is_reserved = held.consumer.feed.is_single_active and not held.is_handed_out
-        return is_reserved and time.monotonic() < held.received_at + _IN_TURN_RELAYS * self.relay_s
+        is_reserved = unacked.consumer.feed.is_single_active and not unacked.is_handed_out
+        return is_reserved and time.monotonic() < unacked.received_at + _IN_ORDER_RELAYS * self.relay_s
 
 
 def _slot_wait_s(delivery: UnackedDelivery) -> float:
     """Return how long a delivery has waited for a slot. A delayed one arrives early, and waits only once it is due."""
-    held_s = time.monotonic() - delivery.received_at
+    unacked_s = time.monotonic() - delivery.received_at
     eta_at = delivery.message.eta_at
-    return held_s if eta_at is None else min(held_s, time.time() - eta_at)
+    return unacked_s if eta_at is None else min(unacked_s, time.time() - eta_at)
 
 
 def _is_fetched_in_vain(delivery: UnackedDelivery) -> bool:

@@ -15,7 +15,7 @@ WAIT_S = 1.0
 """How long a delivery may wait for a slot while another worker may have one."""
 BACKLOG_WAIT_S = 3.0
 """The same while messages wait on the server, which shows that no worker is free."""
-LAST_PLACE_WAIT_S = 30.0
+LAST_POSITION_WAIT_S = 30.0
 """The same if a return would put it behind those messages. It stays as long as the worker makes progress."""
 _FIXED_PER_SLOT = 4
 """Celery's default prefetch."""
@@ -49,12 +49,12 @@ def fixed_window(slots: int, has_priorities: bool) -> int:
 
 
 def should_return(
-    load: QueueLoad, *, waited_s: float, stalled_s: float, waiting_count: int, running_count: int, keeps_place: bool
+    load: QueueLoad, *, waited_s: float, stalled_s: float, waiting_count: int, running_count: int, keeps_position: bool
 ) -> bool:
     """Return whether the deliveries of a queue that wait for a slot go back to the server.
 
-    A return costs a task its place on a quorum queue, and makes it a suspect on a classic one. So the tasks that are
-    next in line, one for each that runs, go back only if another worker may be free.
+    A return costs a task its position on a quorum queue, and on a classic one it then counts as maybe started. So the
+    tasks that are next in line, one for each that runs, go back only if another worker may be free.
 
     Args:
         load: The queue's state on the server.
@@ -62,16 +62,16 @@ def should_return(
         stalled_s: How long the worker has been running the same tasks.
         waiting_count: Their number.
         running_count: The number of tasks that the worker runs, from any queue.
-        keeps_place: Whether the server puts a returned message where it was.
+        keeps_position: Whether the server puts a returned message where it was.
     """
     is_next_in_line = waiting_count <= max(1, running_count)
     if not load.ready_count:
         return waited_s >= WAIT_S and (load.has_other_consumers or not is_next_in_line)
     if is_next_in_line:
         return False
-    if keeps_place:
+    if keeps_position:
         return waited_s >= BACKLOG_WAIT_S
-    return min(waited_s, stalled_s) >= LAST_PLACE_WAIT_S and load.has_other_consumers
+    return min(waited_s, stalled_s) >= LAST_POSITION_WAIT_S and load.has_other_consumers
 
 
 def _bounded(window: int) -> int:

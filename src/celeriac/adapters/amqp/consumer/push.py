@@ -222,7 +222,7 @@ class PushConsumer:
         wall = time.time()
         arrival_times = [
             delivery.received_at
-            for delivery in self._table.held.values()
+            for delivery in self._table.deliveries.values()
             if not delivery.is_handed_out
             and delivery.consumer.feed.queue == feed.queue
             and (delivery.message.eta_at or 0.0) <= wall

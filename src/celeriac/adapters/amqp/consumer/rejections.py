@@ -63,27 +63,27 @@ class Rejections:
         self._publisher = publisher
         self._of_policy = of_policy
 
-    def needs_dead_letter(self, held: UnackedDelivery) -> bool:
+    def needs_dead_letter(self, unacked: UnackedDelivery) -> bool:
         """Return whether a rejected message is also stored as a dead letter. Call it after `forward`.
 
         The server drops a message that the dead-letter exchange cannot route, so a message is stored at its first
         rejection. A message that was rejected in this queue before has come back through the exchange, which proves
         that the route works. It is not stored again, or a retry loop would leave a dead letter in every round.
         """
-        if not (held.is_in_task_queue or held.is_forwarded):
+        if not (unacked.is_in_task_queue or unacked.is_forwarded):
             return True  # neither the server nor `forward` sends it to an exchange
-        queue = held.consumer.feed.task_queue
-        if self._exchange(held) == DeadLetterExchange("", dead_queue(queue)):
+        queue = unacked.consumer.feed.task_queue
+        if self._exchange(unacked) == DeadLetterExchange("", dead_queue(queue)):
             return False  # the exchange itself leads to Celeriac's dead-letter queue
         try:
-            return not was_rejected(deaths_in(json_to_table(held.message.headers)), queue)
+            return not was_rejected(deaths_in(json_to_table(unacked.message.headers)), queue)
         except (DecodeError, EncodeError):
             return True
 
-    def forward(self, held: UnackedDelivery) -> None:
+    def forward(self, unacked: UnackedDelivery) -> None:
         """Publish a rejected message to its dead-letter exchange, unless the server will. Raises StoreUnavailable."""
-        exchange = self._exchange(held)
-        if exchange is None or held.is_in_task_queue or held.is_forwarded:
+        exchange = self._exchange(unacked)
+        if exchange is None or unacked.is_in_task_queue or unacked.is_forwarded:
             return
 
         connection = self._publisher.connection
@@ -92,21 +92,21 @@ class Rejections:
         server_counts_on = server_version(connection.server) < _OWN_COUNTS_VERSION
 
         try:
-            self._publisher.publish([_rejected_copy(held, exchange, server_counts_on=server_counts_on)])
+            self._publisher.publish([_rejected_copy(unacked, exchange, server_counts_on=server_counts_on)])
         except (ChannelRefused, Nacked, StoreMisconfigured, DecodeError, EncodeError) as exc:
-            queue = held.consumer.feed.task_queue
+            queue = unacked.consumer.feed.task_queue
             extra = {"action": "amqp_not_dead_lettered", "queue": queue}
-            log.warning(_NOT_FORWARDED, held.message.id, queue, exchange.name, exc, extra=extra)
+            log.warning(_NOT_FORWARDED, unacked.message.id, queue, exchange.name, exc, extra=extra)
         else:
-            held.is_forwarded = True
+            unacked.is_forwarded = True
 
-    def _exchange(self, held: UnackedDelivery) -> DeadLetterExchange | None:
-        return held.consumer.feed.dead_letter_exchange or self._of_policy
+    def _exchange(self, unacked: UnackedDelivery) -> DeadLetterExchange | None:
+        return unacked.consumer.feed.dead_letter_exchange or self._of_policy
 
 
-def _rejected_copy(held: UnackedDelivery, exchange: DeadLetterExchange, *, server_counts_on: bool) -> Outgoing:
-    queue = held.consumer.feed.task_queue
-    routing = held.message.routing or Routing("", queue)
+def _rejected_copy(unacked: UnackedDelivery, exchange: DeadLetterExchange, *, server_counts_on: bool) -> Outgoing:
+    queue = unacked.consumer.feed.task_queue
+    routing = unacked.message.routing or Routing("", queue)
     death = {
         "count": 1,
         "reason": REJECTED,
@@ -116,6 +116,6 @@ def _rejected_copy(held: UnackedDelivery, exchange: DeadLetterExchange, *, serve
         "routing-keys": [routing.routing_key],
     }
 
-    properties = rejected_properties(held.header, death, server_counts_on=server_counts_on)
+    properties = rejected_properties(unacked.header, death, server_counts_on=server_counts_on)
     routing_key = routing.routing_key if exchange.routing_key is None else exchange.routing_key
-    return Outgoing(exchange.name, routing_key, properties, held.message.body)
+    return Outgoing(exchange.name, routing_key, properties, unacked.message.body)

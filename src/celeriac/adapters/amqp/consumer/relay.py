@@ -82,7 +82,7 @@ class HoldRelay:
     # ---------------------------------------------------------------- pending server operations
 
     def work(self) -> None:
-        """Run the pending operations: delay early messages, claim possible duplicates and check previous owners.
+        """Run the pending operations: delay early messages, deduplicate, and check previous owners.
 
         One item can fail its whole batch, so after a failure the items are processed singly until none is left. A
         failed batch ends in one of three ways:
@@ -100,7 +100,11 @@ class HoldRelay:
         while pending_work:
             with self._working, self._table.lock:
                 batch = [pending_work.popleft() for _ in range(min(len(pending_work), self._batch))]
-                batch = [(disposition, held) for disposition, held in batch if self._table.held.get(held.key) is held]
+                batch = [
+                    (disposition, unacked)
+                    for disposition, unacked in batch
+                    if self._table.deliveries.get(unacked.key) is unacked
+                ]
                 if self._deduplicator.is_store_down:
                     batch = self._set_aside_unclaimed(batch)
 
@@ -121,38 +125,38 @@ class HoldRelay:
     ) -> list[tuple[Disposition, UnackedDelivery]]:
         """Let possible duplicates wait for the end of an outage of the store, and return the rest of the batch."""
         rest: list[tuple[Disposition, UnackedDelivery]] = []
-        for disposition, held in batch:
-            if not held.needs_dedup:
-                rest.append((disposition, held))
+        for disposition, unacked in batch:
+            if not unacked.needs_dedup:
+                rest.append((disposition, unacked))
                 continue
 
-            was_only_delayed = is_original_copy(held.marks.copy) and not held.redelivered and not held.history
+            was_only_delayed = is_original_copy(unacked.marks.copy) and not unacked.redelivered and not unacked.history
             if was_only_delayed:
-                # It has only passed through the delay queues, and goes on without a claim. Otherwise every countdown
-                # and retry that is sent during the outage would wait for its end.
-                held.needs_dedup = False
-                self._dispatcher.dispatch(disposition, held)
+                # It has only passed through the delay queues, and goes on without a dedup record. Otherwise every
+                # countdown and retry that is sent during the outage would wait for its end.
+                unacked.needs_dedup = False
+                self._dispatcher.dispatch(disposition, unacked)
             else:
-                self._unclaimed.append((disposition, held))
+                self._unclaimed.append((disposition, unacked))
         return rest
 
-    def withdraw_lost_claims(self) -> None:
-        """Withdraw the claims in `UnackedTable.lost_claims`. While the store fails, they stay there.
+    def withdraw_lost_records(self) -> None:
+        """Withdraw the dedup records in `UnackedTable.lost_records`. While the store fails, they stay there.
 
-        These are claims on copies that the server may have lost in a crash. Such a claim would supersede the message
-        that the copy replaced, which may be the only one left.
+        These are the records of copies that the server may have lost in a crash. Such a record would supersede the
+        message that the copy replaced, which may be the only one left.
         """
-        lost_claims = self._table.lost_claims
-        if not lost_claims or not self._deduplicator.can_dedup:
+        lost_records = self._table.lost_records
+        if not lost_records or not self._deduplicator.can_dedup:
             return
         with self._table.lock:
-            requests = list(lost_claims)
-            lost_claims.clear()
+            requests = list(lost_records)
+            lost_records.clear()
         try:
             self._deduplicator.withdraw(requests)
         except STORE_ERRORS:  # this must not keep the node from reconnecting
             with self._table.lock:
-                lost_claims.extend(requests)
+                lost_records.extend(requests)
 
     def _put_back(self, batch: Sequence[tuple[Disposition, UnackedDelivery]]) -> None:
         """Return a failed batch to the front of the pending work, or a single failed item to the end."""
@@ -160,9 +164,9 @@ class HoldRelay:
         with self._table.lock:
             # A delivery that has become ready or was handed out has been processed before the batch failed.
             left = [
-                (disposition, held)
-                for disposition, held in batch
-                if not held.is_handed_out and held not in held.consumer.feed.ready
+                (disposition, unacked)
+                for disposition, unacked in batch
+                if not unacked.is_handed_out and unacked not in unacked.consumer.feed.ready
             ]
             if len(batch) == 1:
                 pending_work.extend(left)
@@ -171,36 +175,40 @@ class HoldRelay:
 
     def _work(self, batch: list[tuple[Disposition, UnackedDelivery]]) -> None:
         """Process a batch, removing each item from it once it is done."""
-        needs_dedup = [(disposition, held) for disposition, held in batch if held.needs_dedup]
+        needs_dedup = [(disposition, unacked) for disposition, unacked in batch if unacked.needs_dedup]
         if needs_dedup:
-            results = self._deduplicator.claim([held.dedup_request for _, held in needs_dedup])
+            results = self._deduplicator.deduplicate([unacked.dedup_request for _, unacked in needs_dedup])
             with self._table.lock:
-                for (disposition, held), result in zip(needs_dedup, results, strict=True):
-                    self._dispatcher.resolve_claim(disposition, held, result)
+                for (disposition, unacked), result in zip(needs_dedup, results, strict=True):
+                    self._dispatcher.resolve_dedup(disposition, unacked, result)
             batch[:] = [item for item in batch if item not in needs_dedup]
 
         needs_owner_check = [
-            (disposition, held) for disposition, held in batch if held.owner and disposition is not Disposition.DELAY
+            (disposition, unacked)
+            for disposition, unacked in batch
+            if unacked.owner and disposition is not Disposition.DELAY
         ]
-        for disposition, held in needs_owner_check:
-            self._check_owner(held)
-            batch.remove((disposition, held))
+        for disposition, unacked in needs_owner_check:
+            self._check_owner(unacked)
+            batch.remove((disposition, unacked))
 
-        early = [held for disposition, held in batch if disposition is Disposition.DELAY]
+        early = [unacked for disposition, unacked in batch if disposition is Disposition.DELAY]
         if early:
             self._settler.delay(early)
-            batch[:] = [(disposition, held) for disposition, held in batch if disposition is not Disposition.DELAY]
+            batch[:] = [
+                (disposition, unacked) for disposition, unacked in batch if disposition is not Disposition.DELAY
+            ]
 
-    def _check_owner(self, held: UnackedDelivery) -> None:
+    def _check_owner(self, unacked: UnackedDelivery) -> None:
         """Check whether the previous owner is dead. A live one consumes its hold queue again soon after a connection
         loss.
         """
-        lives = self._is_consumed(hold_queue_name(held.owner, held.consumer.feed.task_queue))
-        if not lives and time.monotonic() - held.received_at < _DEAD_S:
-            self.missing.append(held)
+        lives = self._is_consumed(hold_queue_name(unacked.owner, unacked.consumer.feed.task_queue))
+        if not lives and time.monotonic() - unacked.received_at < _DEAD_S:
+            self.missing.append(unacked)
             return
         with self._table.lock:
-            self._dispatcher.resolve_owner(held, owner_died=not lives)
+            self._dispatcher.resolve_owner(unacked, owner_died=not lives)
 
     def _is_consumed(self, queue: str) -> bool:
         try:
@@ -214,20 +222,19 @@ class HoldRelay:
         self.missing = []
         if missing:
             with self._table.lock:
-                self._dispatcher.pending_work.extend((Disposition.DELIVER, held) for held in missing)
+                self._dispatcher.pending_work.extend((Disposition.DELIVER, unacked) for unacked in missing)
 
     # ---------------------------------------------------------------- relays
 
-    def record_start(self, suspects: Sequence[UnackedDelivery]) -> None:
-        """Copy suspects to the hold queue, marked as running, and wait for the copies where possible. Raises
-        a store error.
+    def record_start(self, deliveries: Sequence[UnackedDelivery]) -> None:
+        """Copy maybe-started deliveries to the hold queue, marked as running, and wait for the copies where possible.
 
-        A *suspect* is a delivery that came back from a lost consumer. That consumer may have copied it without
-        acknowledging it, and the claim on the suspect does not supersede such a copy, which is one generation later.
-        The copy made here has that generation too, so each suspect is claimed again, now as its new copy. If the other
-        copy was taken first, the suspect is discarded. Otherwise the other copy is discarded when it is delivered.
+        Such a delivery came back from a lost consumer, which may have copied it without acknowledging it. The dedup
+        record of the delivery does not supersede such a copy, which is one generation later. The copy made here has
+        that generation too, so each delivery is deduplicated again, now as its new copy. If the other copy was taken
+        first, the delivery is discarded. Otherwise the other copy is discarded when it arrives. Raises a store error.
         """
-        for one in suspects:
+        for one in deliveries:
             one.is_start_recorded = True
 
         if not self._working.acquire(timeout=_LOCK_TIMEOUT_S):
@@ -237,23 +244,23 @@ class HoldRelay:
         try:
             # A crash between copy and acknowledgement leaves a duplicate, so clear the server's backlog of
             # acknowledgements first.
-            for inbound in {one.inbound for one in suspects}:
+            for inbound in {one.inbound for one in deliveries}:
                 inbound.sync()
             # A copy that is not marked as running may already be in flight.
-            self.await_copies(suspects)
-            self.move([one for one in suspects if not one.is_running], is_running=True)
-            self.await_copies([*suspects, *self.relay_urgent()])
+            self.await_copies(deliveries)
+            self.move([one for one in deliveries if not one.is_running], is_running=True)
+            self.await_copies([*deliveries, *self.relay_urgent()])
         finally:
             self._working.release()
 
         if not self._deduplicator.can_dedup:
             return
         with self._table.lock:
-            requests = {one: one.dedup_request for one in suspects if one.key in self._table.held}
-        results = self._deduplicator.claim(list(requests.values()))
+            requests = {one: one.dedup_request for one in deliveries if one.key in self._table.deliveries}
+        results = self._deduplicator.deduplicate(list(requests.values()))
         with self._table.lock:
             for one, result in zip(requests, results, strict=True):
-                self._dispatcher.discard_if_superseded(one, result.claim.copy)
+                self._dispatcher.discard_if_superseded(one, result.record.copy)
 
     def relay_urgent(self) -> list[UnackedDelivery]:
         """Relay and return the deliveries that must not wait until they are old (`DeliveryDispatcher.urgent`).
@@ -266,36 +273,36 @@ class HoldRelay:
             with self._table.lock:
                 # A delivery with another channel than at its arrival has been relayed meanwhile.
                 urgent = [
-                    (held, inbound)
-                    for held, inbound in dispatcher.urgent
-                    if held.inbound is inbound and held.key in self._table.held
+                    (unacked, inbound)
+                    for unacked, inbound in dispatcher.urgent
+                    if unacked.inbound is inbound and unacked.key in self._table.deliveries
                 ]
-                # A delivery that may still be a duplicate stays in the list until it has been claimed.
-                dispatcher.urgent = [(held, inbound) for held, inbound in urgent if held.needs_dedup]
-                sure = [held for held, _ in urgent if not held.needs_dedup]
+                # A delivery that may still be a duplicate stays in the list until it has been deduplicated.
+                dispatcher.urgent = [(unacked, inbound) for unacked, inbound in urgent if unacked.needs_dedup]
+                sure = [unacked for unacked, _ in urgent if not unacked.needs_dedup]
             self.move(sure, is_running=False)
         return sure
 
-    def move(self, held: Sequence[UnackedDelivery], is_running: bool) -> None:
+    def move(self, unacked: Sequence[UnackedDelivery], is_running: bool) -> None:
         """Send copies to the hold queue. The originals stay held until their copies arrive.
 
         Raises a store error. A delivery whose copy is refused on its own is marked as stuck and stays in place.
         """
         with self._working:
             try:
-                self._move(held, is_running)
+                self._move(unacked, is_running)
             except (BrokerRejected, EncodeError, DecodeError) as exc:
                 if isinstance(exc, Unroutable):
                     raise
 
                 # One message can fail the batch, so each is tried alone.
-                if len(held) > 1:
-                    for one in held:
+                if len(unacked) > 1:
+                    for one in unacked:
                         self.move([one], is_running)
-                elif held:
-                    held[0].is_stuck = True
+                elif unacked:
+                    unacked[0].is_stuck = True
                     log.warning(
-                        "message %s cannot be copied to a hold queue: %s", held[0].message.id, exc, extra=_STUCK
+                        "message %s cannot be copied to a hold queue: %s", unacked[0].message.id, exc, extra=_STUCK
                     )
 
     def _move(self, wanted: Sequence[UnackedDelivery], is_running: bool) -> None:
@@ -305,16 +312,16 @@ class HoldRelay:
 
         with table.lock:
             # The wait for a hold queue can take seconds.
-            held = [one for one in movable if table.held.get(one.key) is one]
-            for one in held:
-                # A delivery that is not claimed yet may be a duplicate. With a later generation, its copy would
+            unacked = [one for one in movable if table.deliveries.get(one.key) is one]
+            for one in unacked:
+                # A delivery that is not deduplicated yet may be a duplicate. With a later generation, its copy would
                 # supersede the one that has already run, and run again. An alias is a new name for the same generation.
                 one.copy = alias_of(one.copy_id) if one.needs_dedup else next_copy(one.copy_id)
                 table.copies[one.copy] = one.key
                 # If the copy arrives before the server confirms it, `DeliveryDispatcher._adopt_relayed_copy` replaces
                 # None with the original's channel and tag. `_stored` or `_undo_copies` removes the entry.
                 table.unconfirmed[one.copy] = None
-            names = [one.copy for one in held]
+            names = [one.copy for one in unacked]
             moves = [
                 CopyRequest(
                     one,
@@ -322,7 +329,7 @@ class HoldRelay:
                     is_running or one.is_start_recorded,
                     to=self.holds.name(one.consumer.feed.task_queue),
                 )
-                for one in held
+                for one in unacked
             ]
         if not moves:
             return
@@ -332,7 +339,7 @@ class HoldRelay:
         except BaseException as exc:
             self.holds.mark_unconfirmed({move.to for move in moves})
             with table.lock:
-                self._undo_copies(held, names, isinstance(exc, StoreUnavailable) and exc.maybe_done)
+                self._undo_copies(unacked, names, isinstance(exc, StoreUnavailable) and exc.maybe_done)
             raise
 
         self.holds.note_stored({move.to for move in moves})
@@ -348,13 +355,13 @@ class HoldRelay:
             with suppress(*STORE_ERRORS):
                 inbound.acknowledge([tag])
 
-    def await_copies(self, held: Sequence[UnackedDelivery], wait_s: float = _COPY_S) -> None:
-        """Wait up to `wait_s` for the in-flight copies of `held`. Late copies still count. Raises StoreUnavailable."""
+    def await_copies(self, unacked: Sequence[UnackedDelivery], wait_s: float = _COPY_S) -> None:
+        """Wait up to `wait_s` for the copies that are in flight. Late copies still count. Raises StoreUnavailable."""
         deadline = time.monotonic() + wait_s
         while True:
             with self._table.lock:
                 self.holds.process_incoming()
-                if not any(one.copy in self._table.copies for one in held):
+                if not any(one.copy in self._table.copies for one in unacked):
                     return
             left_s = deadline - time.monotonic()
             if left_s <= 0:
@@ -368,24 +375,28 @@ class HoldRelay:
         """
         table = self._table
         with table.lock:
-            moving = [held for held in table.held.values() if held.copy]
+            moving = [unacked for unacked in table.deliveries.values() if unacked.copy]
         if not moving:
             return
         self.await_copies(moving, wait_s)
         with table.lock:
-            for held in moving:
-                if held.copy in table.copies and held.copy not in table.unconfirmed:
-                    del table.copies[held.copy]
-                    held.copy = ""
-                    self._dispatcher.drop(held)
+            for unacked in moving:
+                if unacked.copy in table.copies and unacked.copy not in table.unconfirmed:
+                    del table.copies[unacked.copy]
+                    unacked.copy = ""
+                    self._dispatcher.drop(unacked)
 
     def unwanted(self) -> list[UnackedDelivery]:
         """Return the untaken deliveries from hold queues. If left there, they would look as if their node had died."""
         with self._table.lock:
             self.holds.process_incoming()
-            return [held for held in self._table.held.values() if held.consumer.feed.is_hold and not held.is_handed_out]
+            return [
+                unacked
+                for unacked in self._table.deliveries.values()
+                if unacked.consumer.feed.is_hold and not unacked.is_handed_out
+            ]
 
-    def _undo_copies(self, held: Sequence[UnackedDelivery], sent: Sequence[str], is_maybe_there: bool) -> None:
+    def _undo_copies(self, unacked: Sequence[UnackedDelivery], sent: Sequence[str], is_maybe_there: bool) -> None:
         """Undo the records of copies whose publish has failed.
 
         A copy that has arrived nevertheless has already replaced its original, which is now acknowledged. For any
@@ -402,7 +413,7 @@ class HoldRelay:
                 del table.copies[name]
                 if is_maybe_there:
                     table.orphans[name] = False  # the value says whether the task has ended
-        for one in held:
+        for one in unacked:
             if one.copy in sent:
                 one.copy = ""
 
@@ -427,10 +438,10 @@ class HoldRelay:
         """Return the deliveries received before the monotonic time `before` that can be relayed now, oldest first."""
         found: list[UnackedDelivery] = []
         with self._table.lock:
-            for held in self._table.held.values():
-                if held.received_at > before:
+            for unacked in self._table.deliveries.values():
+                if unacked.received_at > before:
                     break
-                can_be_relayed = not held.copy and not held.owner and not held.is_stuck
+                can_be_relayed = not unacked.copy and not unacked.owner and not unacked.is_stuck
                 if can_be_relayed:
-                    found.append(held)
+                    found.append(unacked)
         return found

@@ -69,13 +69,13 @@ _UNSETTLED = frozenset({Cause.WORKER_LOST, Cause.REDELIVERED, Cause.SENT_TWICE})
 
 
 class CopyRequest(Struct, frozen=True):
-    """A request to publish one copy of the delivery `held`.
+    """A request to publish one copy of the delivery `delivery`.
 
     `AmqpSettler` and `HoldRelay` create these and pass them to the `Republisher`. `crashes` and `running` become marks
     of the copy, and `after_s` delays it. With `death_info`, the copy is a dead letter.
     """
 
-    held: UnackedDelivery
+    delivery: UnackedDelivery
     crashes: int
     running: bool = False
     after_s: float = 0.0
@@ -208,14 +208,14 @@ class Republisher:
         Where that is impossible, messages that may have been published before are marked as possible repeats.
         """
         marks: list[DeliveryMarks | None] = []
-        for held, messages in parents:
-            is_repeat = held.has_tried_follow_ups or _may_have_published(held.history)
-            if not held.has_tried_follow_ups:
-                held.lineage = self._lineage(held, is_repeat=is_repeat)
-                held.has_tried_follow_ups = True
+        for delivery, messages in parents:
+            is_repeat = delivery.has_tried_follow_ups or _may_have_published(delivery.history)
+            if not delivery.has_tried_follow_ups:
+                delivery.lineage = self._lineage(delivery, is_repeat=is_repeat)
+                delivery.has_tried_follow_ups = True
 
-            if held.lineage is not None:
-                copies = follow_copies(held.message, held.copy_id, held.lineage, messages)
+            if delivery.lineage is not None:
+                copies = follow_copies(delivery.message, delivery.copy_id, delivery.lineage, messages)
                 marks += [DeliveryMarks(copy=copy) for copy in copies]
             elif is_repeat:
                 marks += [DeliveryMarks(history=after(0, Cause.SENT_TWICE))] * len(messages)
@@ -274,8 +274,8 @@ class Republisher:
 
         If the refused copy is a dead letter, `Nacked` is raised instead. Raises StoreUnavailable, BrokerRejected.
         """
-        refused = self._move([move for move in moves if move.held not in self._stored])
-        self._stored.difference_update(move.held for move in moves)
+        refused = self._move([move for move in moves if move.delivery not in self._stored])
+        self._stored.difference_update(move.delivery for move in moves)
         return refused
 
     def _move(self, moves: Sequence[CopyRequest]) -> set[UnackedDelivery]:
@@ -283,20 +283,20 @@ class Republisher:
         try:
             self.send(moves, list(map(self._name, moves)))
         except Nacked as exc:
-            refused = {moves[at].held for at in exc.unsent}
+            refused = {moves[at].delivery for at in exc.unsent}
             if any(moves[at].death_info is not None for at in exc.unsent):
-                self._stored.update(move.held for move in moves if move.held not in refused)
+                self._stored.update(move.delivery for move in moves if move.delivery not in refused)
                 raise
         # Our senders record the ids of delayed tasks. An early message may come from Celery, so its id is recorded
         # here.
-        self._delayed_ids.add([move.held.message for move in moves if move.only_delays])
+        self._delayed_ids.add([move.delivery.message for move in moves if move.only_delays])
         return refused
 
     def _name(self, move: CopyRequest) -> str:
         is_unstarted = not move.cause and not move.crashes
-        if is_unstarted and self.returns_as_new(move.held):
+        if is_unstarted and self.returns_as_new(move.delivery):
             return original_copy()
-        return next_copy(move.held.copy_id)
+        return next_copy(move.delivery.copy_id)
 
     def returns_as_new(self, delivery: UnackedDelivery) -> bool:
         """Return whether an unstarted delivery goes back to its queue as a new message.
@@ -315,7 +315,7 @@ class Republisher:
     def send(self, moves: Sequence[CopyRequest], names: Sequence[str]) -> None:
         """Publish copies under the ids in `names`. Raises as `move`, and `Nacked` whenever a full queue refuses one."""
         dead_letters = [
-            (move.held.consumer.feed.task_queue, move.death_info.parked)
+            (move.delivery.consumer.feed.task_queue, move.death_info.parked)
             for move in moves
             if move.death_info is not None
         ]
@@ -336,23 +336,25 @@ class Republisher:
                 self._dead.declare(dead_letters)
                 self._publisher.publish([items[at] for at in exc.unsent])
         elif items:
-            self._send(items, [_addressed_to_task_queue(move.held) for move in moves], now)
+            self._send(items, [_addressed_to_task_queue(move.delivery) for move in moves], now)
 
     def _copy(self, move: CopyRequest, name: str, now: float) -> Outgoing:
-        held = move.held
-        message = held.message
-        task_queue = held.consumer.feed.task_queue
+        delivery = move.delivery
+        message = delivery.message
+        task_queue = delivery.consumer.feed.task_queue
         if move.death_info is not None:
-            return dead_copy(task_queue, held.header, message.body, move.death_info, self._dead_keep_s, message.routing)
+            return dead_copy(
+                task_queue, delivery.header, message.body, move.death_info, self._dead_keep_s, message.routing
+            )
 
-        history = after(held.history, move.cause)
-        attempts = 0 if is_original_copy(name) else held.attempt
+        history = after(delivery.history, move.cause)
+        attempts = 0 if is_original_copy(name) else delivery.attempt
         marks = DeliveryMarks(
             attempts=attempts,
             crashes=move.crashes,
             running=move.running,
             copy=name,
-            suspect=held.is_suspect,
+            maybe_started=delivery.maybe_started,
             history=history,
         )
 
@@ -365,11 +367,11 @@ class Republisher:
         elif not move.to and eta_at is not None and eta_at > now:
             # If the delay queues are unavailable, `routes` normally falls back to the task queue. A copy whose only
             # purpose is the delay would come straight back from there, so `must_delay` raises an error instead.
-            delayed = replace(_addressed_to_task_queue(held), eta_at=eta_at)
+            delayed = replace(_addressed_to_task_queue(delivery), eta_at=eta_at)
             (route,) = self._topology.routes((delayed,), now, must_delay=move.only_delays)
 
         try:
-            properties = copy_properties(held.header, marks, eta_at=until, routing=message.routing)
+            properties = copy_properties(delivery.header, marks, eta_at=until, routing=message.routing)
         except (EncodeError, DecodeError):
             # The original properties are unusable, so encode them from the decoded message.
             properties, _ = encode_message(replace(message, eta_at=eta_at), marks)
@@ -395,13 +397,15 @@ def _may_have_published(history: int) -> bool:
 
 def _fit_copy(copy: Outgoing, move: CopyRequest, now: float) -> Outgoing:
     """Trim a copy's headers to fit one frame. A message that is not yet due keeps them: it can wait in the worker."""
-    is_early = (move.held.message.eta_at or 0.0) > now and move.death_info is None
-    return copy if is_early else fit_headers(copy, move.held.inbound.channel.connection.frame_max)
+    is_early = (move.delivery.message.eta_at or 0.0) > now and move.death_info is None
+    return copy if is_early else fit_headers(copy, move.delivery.inbound.channel.connection.frame_max)
 
 
-def _addressed_to_task_queue(held: UnackedDelivery) -> Message:
+def _addressed_to_task_queue(delivery: UnackedDelivery) -> Message:
     """Address the message directly to its task queue. The priority is cleared, as the copy keeps its sender's."""
-    return replace(held.message, queue=held.consumer.feed.task_queue, exchange="", routing_key="", priority=None)
+    return replace(
+        delivery.message, queue=delivery.consumer.feed.task_queue, exchange="", routing_key="", priority=None
+    )
 
 
 def _encode_again(letter: DeadLetter, route: Route) -> Outgoing:

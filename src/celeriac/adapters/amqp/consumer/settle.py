@@ -88,20 +88,20 @@ class AmqpSettler:
                 receipt = settlement.receipt
                 if receipt is None:
                     continue
-                held = table.find(receipt)
+                unacked = table.find(receipt)
                 # A receipt may occur twice, and a delivery in `back` is still in the table.
-                if held is None or (back and held in back):
+                if unacked is None or (back and unacked in back):
                     stale.append(receipt)
                     continue
                 verdict = settlement.verdict
                 if type(verdict) is Ack:
-                    table.remove(held, has_ended=True)
-                    acked.append(held)
-                elif is_node and _is_plain_release(verdict):
-                    back[held] = verdict
+                    table.remove(unacked, has_ended=True)
+                    acked.append(unacked)
+                elif is_node and _is_plain_requeue(verdict):
+                    back[unacked] = verdict
                 else:
-                    table.remove(held)
-                    others.append((held, verdict))
+                    table.remove(unacked)
+                    others.append((unacked, verdict))
 
         if others:
             acked += self._requeue_or_bury(others, acked)
@@ -128,57 +128,57 @@ class AmqpSettler:
             return self._copy_or_requeue(verdicts)
         except BaseException:
             with self._table.lock:
-                for held in (*acked, *(held for held, _ in verdicts)):
-                    self._table.restore(held)
+                for unacked in (*acked, *(unacked for unacked, _ in verdicts)):
+                    self._table.restore(unacked)
             raise
 
     def _await_copies(self, settlements: Sequence[Settlement]) -> None:
         """Wait for in-flight copies, which would otherwise be redelivered after their originals are settled."""
         with self._table.lock:
             found = [self._table.find(one.receipt) for one in settlements if one.receipt is not None]
-            moving = [held for held in found if held is not None and held.copy]
+            moving = [unacked for unacked in found if unacked is not None and unacked.copy]
         if moving:
             self.await_copies(moving)
 
-    def release_unwanted(self, held: Sequence[UnackedDelivery]) -> None:
+    def requeue_unwanted(self, unacked: Sequence[UnackedDelivery]) -> None:
         """Requeue deliveries that were never taken, without counting a crash. Raises as `settle`."""
-        self._end([(one, Requeue()) for one in held])
+        self._end([(one, Requeue()) for one in unacked])
 
-    def delay(self, held: Sequence[UnackedDelivery]) -> None:
+    def delay(self, unacked: Sequence[UnackedDelivery]) -> None:
         """Move deliveries that are not due yet to the delay queues. Raises as `settle`."""
-        self._end([(one, _LATER) for one in held])
+        self._end([(one, _LATER) for one in unacked])
 
-    def keep_locally(self, disposition: Disposition, held: UnackedDelivery, why: Exception) -> bool:
+    def keep_locally(self, disposition: Disposition, unacked: UnackedDelivery, why: Exception) -> bool:
         """Keep a delivery that is not due yet in the process, after its move to the delay queues has failed with `why`.
 
         Returns False, and does nothing, if the caller should try again instead: the store was only unavailable, or the
         delivery needs more than a delay, such as the check for duplicates.
         """
-        needs_only_delay = disposition is Disposition.DELAY and not held.needs_dedup
+        needs_only_delay = disposition is Disposition.DELAY and not unacked.needs_dedup
         if not needs_only_delay or isinstance(why, (BrokerUnavailable, BackendUnavailable)):
             return False
 
         with self._table.lock:
-            if self._table.held.get(held.key) is held:
-                self._dispatcher.keep(held)
+            if self._table.deliveries.get(unacked.key) is unacked:
+                self._dispatcher.keep(unacked)
 
         text = "message %s of queue %s waits in this worker until it is due, because the server cannot delay it: %s"
         # Without permission for delays this applies to every delayed message, so only the first is a warning.
         is_repeat = isinstance(why, DelaysRefused) and self._has_kept
         self._has_kept = True
         level = logging.DEBUG if is_repeat else logging.WARNING
-        log.log(level, text, held.message.id, held.consumer.feed.task_queue, why, extra=_NOT_COPIED)
+        log.log(level, text, unacked.message.id, unacked.consumer.feed.task_queue, why, extra=_NOT_COPIED)
         return True
 
-    def _end(self, held: Sequence[tuple[UnackedDelivery, Verdict]]) -> None:
+    def _end(self, unacked: Sequence[tuple[UnackedDelivery, Verdict]]) -> None:
         """Apply verdicts to deliveries that no caller has taken.
 
-        After an error they are put back into the table. Released ones are offered to `take` again, and those that were
+        After an error they are put back into the table. Requeued ones are offered to `take` again, and those that were
         to be delayed are left to the caller.
         """
         table = self._table
         with table.lock:
-            mine = [(one, verdict) for one, verdict in held if table.held.get(one.key) is one]
+            mine = [(one, verdict) for one, verdict in unacked if table.deliveries.get(one.key) is one]
             for one, _ in mine:
                 table.remove(one)
 
@@ -198,7 +198,7 @@ class AmqpSettler:
     def _copy_or_requeue(self, others: Sequence[tuple[UnackedDelivery, Verdict]]) -> list[UnackedDelivery]:
         """Publish the copies that the verdicts need, and requeue or reject. Return the deliveries to acknowledge.
 
-        A delivery is requeued (`back`) if there is nothing to record and the server keeps its place. It is finished
+        A delivery is requeued (`back`) if there is nothing to record and the server keeps its position. It is finished
         (`done`) if its task has rejected it and it needs no dead letter. Any other needs a copy (`moves`), and is
         finished once that is stored. A finished delivery is acknowledged, except that a rejected one is rejected on the
         server if it is still in its task queue.
@@ -206,38 +206,38 @@ class AmqpSettler:
         back: list[UnackedDelivery] = []
         done: list[UnackedDelivery] = []
         moves: list[CopyRequest] = []
-        rejected = {held for held, verdict in others if isinstance(verdict, Bury) and verdict.by_task}
+        rejected = {unacked for unacked, verdict in others if isinstance(verdict, Bury) and verdict.by_task}
 
-        for held, verdict in others:
-            if held in rejected:
-                self._rejections.forward(held)
-            if held in rejected and not self._rejections.needs_dead_letter(held):
-                done.append(held)
+        for unacked, verdict in others:
+            if unacked in rejected:
+                self._rejections.forward(unacked)
+            if unacked in rejected and not self._rejections.needs_dead_letter(unacked):
+                done.append(unacked)
                 continue
 
-            needs_no_copy = _is_unchanged(held, verdict) and _keeps_place(held)
-            if needs_no_copy and not self._copies.returns_as_new(held):
-                back.append(held)
+            needs_no_copy = _is_unchanged(unacked, verdict) and _keeps_position(unacked)
+            if needs_no_copy and not self._copies.returns_as_new(unacked):
+                back.append(unacked)
             else:
-                has_backlog = held.consumer.feed.task_queue in self._table.backlogs
-                moves.append(_copy_request(held, verdict, has_backlog=has_backlog))
+                has_backlog = unacked.consumer.feed.task_queue in self._table.backlogs
+                moves.append(_copy_request(unacked, verdict, has_backlog=has_backlog))
 
         # If a full queue refuses a copy, the original is requeued, or kept in the process if there is something to
         # record.
         verdicts = dict(others)
         refused = self._move(moves) if moves else ()
         for move in moves:
-            if move.held not in refused:
-                done.append(move.held)
-            elif _is_unchanged(move.held, verdicts[move.held]):
-                back.append(move.held)
+            if move.delivery not in refused:
+                done.append(move.delivery)
+            elif _is_unchanged(move.delivery, verdicts[move.delivery]):
+                back.append(move.delivery)
             else:
                 self._keep_refused(move)
 
         self._requeue(back)
-        to_reject = {held for held in done if held in rejected and held.is_in_task_queue}
+        to_reject = {unacked for unacked in done if unacked in rejected and unacked.is_in_task_queue}
         self._reject(to_reject)
-        return [held for held in done if held not in to_reject]
+        return [unacked for unacked in done if unacked not in to_reject]
 
     def _move(self, moves: Sequence[CopyRequest]) -> set[UnackedDelivery]:
         """Call `Republisher.move`. If that fails, note the deliveries that may have a copy nevertheless."""
@@ -246,42 +246,42 @@ class AmqpSettler:
         except BaseException as exc:
             if _may_have_stored(exc, len(moves)):
                 for move in moves:
-                    move.held.may_be_copied = True
+                    move.delivery.may_be_copied = True
             raise
 
     def _keep_refused(self, move: CopyRequest) -> None:
         """Keep a delivery in the process, with all that its copy would have recorded, because its queue is full."""
-        held = move.held
+        unacked = move.delivery
         with self._table.lock:
-            self._table.restore(held)
+            self._table.restore(unacked)
             if move.only_delays:
-                self._dispatcher.keep(held)
+                self._dispatcher.keep(unacked)
                 return
 
-            held.is_handed_out = False
-            held.is_start_recorded = False
-            held.needs_copy = True
-            held.crashes = move.crashes
-            held.history = after(held.history, move.cause)
-            held.attempt += 1
-            held.redelivered = True
-            held.message = replace(held.message, eta_at=time.time() + move.after_s)
-            self._dispatcher.keep(held)
+            unacked.is_handed_out = False
+            unacked.is_start_recorded = False
+            unacked.needs_copy = True
+            unacked.crashes = move.crashes
+            unacked.history = after(unacked.history, move.cause)
+            unacked.attempt += 1
+            unacked.redelivered = True
+            unacked.message = replace(unacked.message, eta_at=time.time() + move.after_s)
+            self._dispatcher.keep(unacked)
 
     def _requeue(self, back: Sequence[UnackedDelivery]) -> None:
         with self._table.lock:
             # The server marks a requeued message as redelivered, as it does after a crash. The note tells this process
             # that the task has not run. A delivery whose task may have run elsewhere gets no such note.
-            for held in back:
-                if not (held.is_suspect or held.may_be_copied):
-                    self._table.note_returned(held)
-        for inbound, tags in tags_by_channel((held.inbound, held.tag) for held in back).items():
+            for unacked in back:
+                if not (unacked.maybe_started or unacked.may_be_copied):
+                    self._table.note_returned(unacked)
+        for inbound, tags in tags_by_channel((unacked.inbound, unacked.tag) for unacked in back).items():
             # A closed channel has already requeued its deliveries.
             with suppress(*STORE_ERRORS):
                 inbound.requeue(tags)
 
     def _reject(self, rejected: Collection[UnackedDelivery]) -> None:
-        for inbound, tags in tags_by_channel((held.inbound, held.tag) for held in rejected).items():
+        for inbound, tags in tags_by_channel((unacked.inbound, unacked.tag) for unacked in rejected).items():
             # The server delivers the messages of a closed channel again.
             with suppress(*STORE_ERRORS):
                 inbound.reject(tags)
@@ -290,18 +290,18 @@ class AmqpSettler:
         with self._table.lock:
             self._table.note_done(done)
         inbound = done[0].inbound
-        tags = [held.tag for held in done if held.inbound is inbound]
+        tags = [unacked.tag for unacked in done if unacked.inbound is inbound]
         if len(tags) < len(done):
-            acknowledge([(held.inbound, held.tag) for held in done])
+            acknowledge([(unacked.inbound, unacked.tag) for unacked in done])
         elif not inbound.is_closed:
             inbound.acknowledge(tags)
 
 
 _NOT_COPIED = {"action": "amqp_not_copied"}
 _UNSTARTED = Requeue()
-"""Equal to any release without a delay, a crash or an interrupted run. `_LATER` is equal to it too."""
+"""Equal to any requeue without a delay, a crash or an interrupted run. `_LATER` is equal to it too."""
 _LATER = Requeue()
-"""A sentinel, compared by identity: release the delivery when it is due instead of at once."""
+"""A sentinel, compared by identity: requeue the delivery when it is due instead of at once."""
 
 
 def _may_have_stored(error: BaseException, count: int) -> bool:
@@ -312,73 +312,73 @@ def _may_have_stored(error: BaseException, count: int) -> bool:
     return is_refused_batch and not is_not_permitted(error)
 
 
-def _is_plain_release(verdict: Verdict) -> bool:
+def _is_plain_requeue(verdict: Verdict) -> bool:
     """Return whether the verdict allows immediate redelivery without counting a crash."""
     return isinstance(verdict, Requeue) and not verdict.crashed and verdict.after_s <= 0
 
 
-def _is_unchanged(held: UnackedDelivery, verdict: Verdict) -> bool:
+def _is_unchanged(unacked: UnackedDelivery, verdict: Verdict) -> bool:
     """Return whether a delivery goes back with nothing to record."""
-    is_unstarted_release = verdict is not _LATER and verdict == _UNSTARTED
+    is_unstarted_requeue = verdict is not _LATER and verdict == _UNSTARTED
     # A delivery with crashes needs a copy too. If it were requeued, the next node would take the redelivery for a sign
     # that its task was started yet again.
-    return is_unstarted_release and not held.needs_copy and not held.crashes
+    return is_unstarted_requeue and not unacked.needs_copy and not unacked.crashes
 
 
-def _keeps_place(held: UnackedDelivery) -> bool:
+def _keeps_position(unacked: UnackedDelivery) -> bool:
     """Return whether the server requeues an unchanged delivery, instead of a copy going to the end."""
-    feed = held.consumer.feed
+    feed = unacked.consumer.feed
     return not feed.is_hold and (feed.kind == "classic" or feed.is_single_active)
 
 
-def _count_start(held: UnackedDelivery, verdict: Verdict) -> None:
+def _count_start(unacked: UnackedDelivery, verdict: Verdict) -> None:
     """Update the run history of a delivery that stays in this process."""
     if isinstance(verdict, Requeue) and verdict.interruption:
-        held.history = after(held.history, verdict.interruption)
-        held.needs_copy = True
+        unacked.history = after(unacked.history, verdict.interruption)
+        unacked.needs_copy = True
 
 
 def _requeue_locally(table: UnackedTable, back: dict[UnackedDelivery, Verdict]) -> None:
-    """Put released deliveries back in the local ready queues, so that the node takes them first.
+    """Put requeued deliveries back in the local ready queues, so that the node takes them first.
 
     If the node does not take them, the maintenance thread returns them to the server. Doing that at once would only
     make the server push them here again while the consumers are active.
     """
-    for held, verdict in back.items():
-        if held.key not in table.held:  # its channel has closed
+    for unacked, verdict in back.items():
+        if unacked.key not in table.deliveries:  # its channel has closed
             continue
 
-        held.is_handed_out = False
-        held.is_start_recorded = False
-        _count_start(held, verdict)
-        held.attempt += 1
-        held.redelivered = True
-        held.consumer.feed.ready.append(held)
+        unacked.is_handed_out = False
+        unacked.is_start_recorded = False
+        _count_start(unacked, verdict)
+        unacked.attempt += 1
+        unacked.redelivered = True
+        unacked.consumer.feed.ready.append(unacked)
 
-    for ready in {held.consumer.feed.queue: held.consumer.feed.ready for held in back}.values():
-        in_turn = sorted(ready, key=lambda held: held.sort_key)
+    for ready in {unacked.consumer.feed.queue: unacked.consumer.feed.ready for unacked in back}.values():
+        in_order = sorted(ready, key=lambda unacked: unacked.sort_key)
         ready.clear()
-        ready.extend(in_turn)
+        ready.extend(in_order)
 
 
-def _copy_request(held: UnackedDelivery, verdict: Verdict, has_backlog: bool) -> CopyRequest:
-    crashes = held.crashes
+def _copy_request(unacked: UnackedDelivery, verdict: Verdict, has_backlog: bool) -> CopyRequest:
+    crashes = unacked.crashes
     if isinstance(verdict, Bury):
         # Only a parked message keeps its run history. A dead letter that is revived starts as a new call.
         death_info = DeadLetterInfo(
-            verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked, held.history * verdict.parked
+            verdict.reason, time.time(), crashes + verdict.crashed, verdict.parked, unacked.history * verdict.parked
         )
-        return CopyRequest(held, crashes, death_info=death_info)
+        return CopyRequest(unacked, crashes, death_info=death_info)
 
     if isinstance(verdict, Requeue):
         # A task that was or may have been interrupted goes through the front queue, to bypass the backlog.
-        is_urgent = has_backlog and (held.is_suspect or held.needs_copy or bool(verdict.interruption))
+        is_urgent = has_backlog and (unacked.maybe_started or unacked.needs_copy or bool(verdict.interruption))
         return CopyRequest(
-            held,
+            unacked,
             crashes + verdict.crashed,
             after_s=verdict.after_s,
             by_front=is_urgent,
             cause=verdict.interruption,
             only_delays=verdict is _LATER,
         )
-    return CopyRequest(held, crashes)
+    return CopyRequest(unacked, crashes)

@@ -372,7 +372,7 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     copy: str = ""
     """The id of the copy in flight to the hold queue, or an empty string. The copy that is held now is `copy_id`."""
     is_start_recorded: bool = False
-    """Whether it is a suspect that was marked as running before it started."""
+    """Whether it is maybe started, and was marked as running before it started here."""
     owner: str = ""
     """The id of the node that ran it before, until it is known whether that node died or only lost its connection.
 
@@ -381,12 +381,12 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     is_stuck: bool = False
     """Whether the server refuses copies of it."""
     needs_dedup: bool = False
-    """Whether it may be a duplicate and has not been claimed in the state store yet."""
+    """Whether it may be a duplicate and has not been deduplicated yet."""
     was_requeued_here: bool = False
     """Whether this process requeued it without running it, before this delivery."""
     may_be_copied: bool = False
     """Whether the server may have stored a copy of it, although the publish has failed."""
-    is_suspect: bool = False
+    maybe_started: bool = False
     """Whether it may have been interrupted. Its start is recorded before it runs, and its copies bypass a backlog."""
     is_fetched: bool = False
     """Whether the delivery came from a front queue."""
@@ -416,8 +416,8 @@ class UnackedDelivery(Struct, gc=False, eq=False):
 
     @property
     def dedup_request(self) -> DedupRequest:
-        """The request by which it is claimed in the state store."""
-        return DedupRequest(self.message_in_task_queue, self.copy_id, self.is_suspect, self.was_requeued_here)
+        """The request by which it is deduplicated."""
+        return DedupRequest(self.message_in_task_queue, self.copy_id, self.maybe_started, self.was_requeued_here)
 
     @property
     def is_in_task_queue(self) -> bool:
@@ -432,8 +432,8 @@ class UnackedDelivery(Struct, gc=False, eq=False):
 
     @property
     def sort_key(self) -> tuple[bool, bool, bool, int]:
-        """The order of delivery: crashed, then from a front queue, then suspects, then the rest; each in arrival order."""
-        return not self.crashes, not self.is_fetched, not self.is_suspect, self.key
+        """The order of delivery: crashed, from a front queue, maybe started, and the rest; each in arrival order."""
+        return not self.crashes, not self.is_fetched, not self.maybe_started, self.key
 
     @property
     def fingerprint(self) -> Fingerprint:
@@ -446,7 +446,7 @@ class UnackedTable:
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        self.held: dict[int, UnackedDelivery] = {}
+        self.deliveries: dict[int, UnackedDelivery] = {}
         """Deliveries by key, in the order of their arrival or last relay."""
         self.ready: dict[str, deque[UnackedDelivery]] = {}
         """Deliveries that have not been taken yet, by task queue."""
@@ -461,8 +461,8 @@ class UnackedTable:
         The value is None until the copy arrives. After that it is the channel and the delivery tag of the original,
         which is acknowledged when the confirm comes.
         """
-        self.lost_claims: deque[DedupRequest] = deque(maxlen=_DONE_MAX)
-        """The claims on copies that were lost with their channel, and that the server may have lost too."""
+        self.lost_records: deque[DedupRequest] = deque(maxlen=_DONE_MAX)
+        """The dedup records of copies that were lost with their channel, and that the server may have lost too."""
         self.backlogs: frozenset[str] = frozenset()
         """Task queues that have a backlog and a front queue. `FrontQueues.poll_backlogs` sets this."""
         self.keys = count(secrets.randbits(_KEY_BITS))
@@ -479,48 +479,48 @@ class UnackedTable:
 
     def find(self, receipt: Receipt) -> UnackedDelivery | None:
         """Return the delivery for a receipt, or None if the receipt is stale."""
-        held = self.held.get(receipt.key)  # type: ignore[arg-type]  # a string key is simply not found
-        if held is None:
+        unacked = self.deliveries.get(receipt.key)  # type: ignore[arg-type]  # a string key is simply not found
+        if unacked is None:
             return None
-        is_current = held.attempt == receipt.attempt and held.is_handed_out
-        return held if is_current else None
+        is_current = unacked.attempt == receipt.attempt and unacked.is_handed_out
+        return unacked if is_current else None
 
-    def remove(self, held: UnackedDelivery, has_ended: bool = False) -> None:
+    def remove(self, unacked: UnackedDelivery, has_ended: bool = False) -> None:
         """Remove a delivery that is being settled or moved. `has_ended` says that its task needs no further run."""
-        del self.held[held.key]
-        consumer = held.consumer
+        del self.deliveries[unacked.key]
+        consumer = unacked.consumer
         consumer.unacked -= 1
         consumer.feed.unacked -= 1
-        if held.copy:
-            self.copies.pop(held.copy, None)
-            self.orphans[held.copy] = has_ended
+        if unacked.copy:
+            self.copies.pop(unacked.copy, None)
+            self.orphans[unacked.copy] = has_ended
 
-    def restore(self, held: UnackedDelivery) -> None:
+    def restore(self, unacked: UnackedDelivery) -> None:
         """Put back a delivery that could not be settled, unless its channel has closed."""
-        if held.inbound.is_closed:
-            self._note_lost(held)
+        if unacked.inbound.is_closed:
+            self._note_lost(unacked)
             return
-        self.held[held.key] = held
-        held.consumer.unacked += 1
-        held.consumer.feed.unacked += 1
-        if held.copy and held.copy in self.orphans:
-            del self.orphans[held.copy]
-            self.copies[held.copy] = held.key
+        self.deliveries[unacked.key] = unacked
+        unacked.consumer.unacked += 1
+        unacked.consumer.feed.unacked += 1
+        if unacked.copy and unacked.copy in self.orphans:
+            del self.orphans[unacked.copy]
+            self.copies[unacked.copy] = unacked.key
 
     def end(self, inbound: InboundChannel) -> None:
         """Remove all deliveries of a closed channel."""
         inbound.is_closed = True
-        gone = [held for held in self.held.values() if held.inbound is inbound]
-        for held in gone:
-            del self.held[held.key]
-            self._note_lost(held)
-            if held.copy:
-                self.copies.pop(held.copy, None)
-            held.consumer.feed.unacked -= 1
+        gone = [unacked for unacked in self.deliveries.values() if unacked.inbound is inbound]
+        for unacked in gone:
+            del self.deliveries[unacked.key]
+            self._note_lost(unacked)
+            if unacked.copy:
+                self.copies.pop(unacked.copy, None)
+            unacked.consumer.feed.unacked -= 1
 
         for ready in self.ready.values():
             if ready:
-                left = [held for held in ready if held.inbound is not inbound]
+                left = [unacked for unacked in ready if unacked.inbound is not inbound]
                 ready.clear()
                 ready.extend(left)
 
@@ -530,16 +530,16 @@ class UnackedTable:
         inbound.incoming.clear()
         self._expect_redeliveries()
 
-    def _note_lost(self, held: UnackedDelivery) -> None:
-        """Note a delivery of a closed channel, if its claim has to be withdrawn.
+    def _note_lost(self, unacked: UnackedDelivery) -> None:
+        """Note a delivery of a closed channel, if its dedup record has to be withdrawn.
 
-        A classic queue may deliver a copy before it is on disk, and lose it in a crash. The claim on that copy would
+        A classic queue may deliver a copy before it is on disk, and lose it in a crash. The record of that copy would
         still supersede the message that it replaced, which may be the only one left.
         """
-        is_copy = bool(held.marks.copy) and not is_original_copy(held.marks.copy)
-        may_be_lost_copy = is_copy and held.is_in_task_queue and held.consumer.feed.kind == "classic"
+        is_copy = bool(unacked.marks.copy) and not is_original_copy(unacked.marks.copy)
+        may_be_lost_copy = is_copy and unacked.is_in_task_queue and unacked.consumer.feed.kind == "classic"
         if may_be_lost_copy:
-            self.lost_claims.append(held.dedup_request)
+            self.lost_records.append(unacked.dedup_request)
 
     def _expect_redeliveries(self) -> None:
         """Expect redeliveries of recently settled messages, whose acknowledgements may have been lost."""
@@ -556,7 +556,7 @@ class UnackedTable:
 
     def note_done(self, deliveries: Sequence[UnackedDelivery]) -> None:
         """Remember settled messages, in case the connection is lost before the server processes them."""
-        done = [held.fingerprint for held in deliveries if held.marks.copy]
+        done = [unacked.fingerprint for unacked in deliveries if unacked.marks.copy]
         if not done:
             return
         self._done.append((time.monotonic(), done))
@@ -569,9 +569,9 @@ class UnackedTable:
         """Return whether this message was settled here and its acknowledgement may have been lost."""
         return bool(self._doubtful) and time.monotonic() < self._doubtful.get(fingerprint, 0.0)
 
-    def note_returned(self, held: UnackedDelivery) -> None:
+    def note_returned(self, unacked: UnackedDelivery) -> None:
         """Remember that this process requeued the delivery without running it."""
-        self._returned[(held.message.id, held.marks.copy)] = held.attempt
+        self._returned[(unacked.message.id, unacked.marks.copy)] = unacked.attempt
         if len(self._returned) > _RETURNED_MAX:
             del self._returned[next(iter(self._returned))]
 

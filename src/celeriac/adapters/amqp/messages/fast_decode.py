@@ -122,28 +122,28 @@ class _Layout(Struct, frozen=True, gc=False):
     cut_values: Callable[[bytes], tuple[bytes, ...]]
 
 
-class _Node(Struct):
+class _Prefix(Struct):
     """A value in the tree of known shapes, whose edges are the constants."""
 
     value_bytes: int | None = None
     """None for a value with a length prefix."""
-    children: dict[bytes, _Node] = field(default_factory=dict)
+    children: dict[bytes, _Prefix] = field(default_factory=dict)
     constant_sizes: Sequence[int] = ()
     """The distinct lengths of the keys of `children`, longest first."""
     shape: _Shape | None = None
     """Set in a leaf, whose value is the priority."""
 
-    def add(self, constant: bytes, value_bytes: int | None) -> _Node:
+    def add(self, constant: bytes, value_bytes: int | None) -> _Prefix:
         """Return the child behind a constant, which is created if necessary."""
         self.constant_sizes = sorted({*self.constant_sizes, len(constant)}, reverse=True)
-        return self.children.setdefault(constant, _Node(value_bytes))
+        return self.children.setdefault(constant, _Prefix(value_bytes))
 
 
 class FastDecoder:
     """A decoder that remembers a bounded number of shapes and layouts. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._roots: dict[bytes, _Node] = {}
+        self._roots: dict[bytes, _Prefix] = {}
         """A tree for each combination of the constants before the header table."""
         self._layouts: dict[int, tuple[_Layout, ...]] = {}
         """By the size of a content header, the latest layouts of that size."""
@@ -218,10 +218,10 @@ class FastDecoder:
         if self._shape_count % _CACHED_MAX == 0:
             self._roots.clear()
 
-        node = self._roots.setdefault(root_key, _Node())
+        prefix = self._roots.setdefault(root_key, _Prefix())
         for constant, tag in zip(constants[:-1], tags.values(), strict=True):
-            node = node.add(constant, VALUE_BYTES.get(tag))
-        node.add(constants[-1], value_bytes=1).shape = shape
+            prefix = prefix.add(constant, VALUE_BYTES.get(tag))
+        prefix.add(constants[-1], value_bytes=1).shape = shape
 
     def _learn_layout(self, header: bytes, shape: _Shape, spans: list[tuple[int, int]]) -> None:
         # The sizes alternate between a constant and a value. Each format reads one kind ("s") and skips the other
@@ -241,20 +241,20 @@ def _should_learn(misses: int) -> bool:
 
 
 def _follow(
-    node: _Node | None, header: bytes, at: int, priority_at: int
+    prefix: _Prefix | None, header: bytes, at: int, priority_at: int
 ) -> tuple[_Shape, list[tuple[int, int]]] | None:
     """Follow a tree through a header table. Return the shape, and the start and end of each value up to the priority."""
     spans = []
-    while node is not None:
-        children = node.children
-        for constant_bytes in node.constant_sizes:
+    while prefix is not None:
+        children = prefix.children
+        for constant_bytes in prefix.constant_sizes:
             start = at + constant_bytes
-            if node := children.get(header[at:start]):
+            if prefix := children.get(header[at:start]):
                 break
         else:
             return None
 
-        size = node.value_bytes
+        size = prefix.value_bytes
         if size is None:
             (size,) = _length_at(header, start)
             if not size and header[start - 1] != _TEXT:
@@ -263,8 +263,8 @@ def _follow(
         at = start + size
         spans.append((start, at))
 
-        if node.shape is not None:
-            return (node.shape, spans) if start == priority_at else None
+        if prefix.shape is not None:
+            return (prefix.shape, spans) if start == priority_at else None
     return None
 
 

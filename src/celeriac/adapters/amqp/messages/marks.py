@@ -35,7 +35,7 @@ class DeliveryMarks(Struct, frozen=True, gc=False):
     """Whether the task was running when this copy was made."""
     copy: str = ""
     """The id of this copy: up to 120 letters, digits and any of ``:._-``."""
-    suspect: bool = False
+    maybe_started: bool = False
     """Whether the message may have crashed a previous consumer and has not run to completion since."""
     history: int = 0
     """Earlier starts of its task (see `celeriac._core.model.marks.attempts`)."""
@@ -47,10 +47,10 @@ NO_MARKS = DeliveryMarks()
 def format_app_id(marks: DeliveryMarks, extra: bool) -> str:
     """Format `marks` as an `app_id`. `extra` announces the header `x-celeriac`.
 
-    ``celeriac/1 2 1 rs 60e4bec8e349:1:5512b64b7066`` has 2 attempts, 1 crash, the flags for running and suspect, and the
-    copy id. A history follows the crashes after a slash.
+    ``celeriac/1 2 1 rs 60e4bec8e349:1:5512b64b7066`` has 2 attempts, 1 crash, the flags for running and maybe started,
+    and the copy id. A history follows the crashes after a slash.
     """
-    flags = "r" * marks.running + "s" * marks.suspect + "x" * extra
+    flags = "r" * marks.running + "s" * marks.maybe_started + "x" * extra
     attempts = min(marks.attempts, _COUNT_MAX)
     crashes = min(marks.crashes, _COUNT_MAX)
     history = f"/{min(marks.history, _COUNT_MAX)}" if marks.history else ""
@@ -75,7 +75,7 @@ def parse_app_id(app_id: str) -> tuple[DeliveryMarks, bool] | None:
         crashes=int(crashes),
         running="r" in flags,
         copy=copy or "",
-        suspect="s" in flags,
+        maybe_started="s" in flags,
         history=int(history or 0),
     )
     return marks, "x" in flags

@@ -39,7 +39,7 @@ _ALLOWED: tuple[set[str], ...] = (
     set(),
 )
 """The names that Celery and Celeriac write before each variable header. Any other name may follow the last one."""
-_PLACED = set(_VARIED).union(*_ALLOWED)
+_HAS_POSITION = set(_VARIED).union(*_ALLOWED)
 _find_cancel_scope = re.compile(rb',"cancel_scope":"([ !%:.~\w-]+)"').search
 
 
@@ -94,7 +94,7 @@ def _fits(fields: dict[str, Any], position: int) -> bool:
     """Return whether all these headers belong at this position and at no other."""
     if position < len(_ALLOWED):
         return fields.keys() <= _ALLOWED[position]
-    return _PLACED.isdisjoint(fields) and len(strip_broker_headers(fields)) == len(fields)
+    return _HAS_POSITION.isdisjoint(fields) and len(strip_broker_headers(fields)) == len(fields)
 
 
 def _segment_to_table(position: int, raw: bytes) -> Segment | None:

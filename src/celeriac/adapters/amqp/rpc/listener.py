@@ -170,7 +170,7 @@ _CONNECT_FIRST_S = 0.05
 """The first pause after a lost or failed connection. It doubles."""
 _CONNECT_LAST_S = 1.0
 _CONNECT_TIMEOUT_MIN_S = 1.0
-"""The minimum connect timeout. Without it, a caller that waits in short steps would never connect."""
+"""The minimum connect timeout. Without it, a caller that waits in short intervals would never connect."""
 _OUTAGE_S_MAX = 60.0
 """After an outage this long, waiting callers get the error."""
 _UNACKED_MAX = 256
@@ -192,7 +192,8 @@ class _Fence(NamedTuple):
 
 
 class RpcResultListener:
-    """The result listener for reply queues. All methods but `connect` and `declare_reply_queue` run under its owner's lock.
+    """The result listener for reply queues. All methods but `connect` and `declare_reply_queue` run under its mailbox's
+    lock.
 
     Args:
         address: The server to connect to.
@@ -485,8 +486,8 @@ class RpcResultListener:
             # Use a new consumer tag, because the server may still know the previous one on this channel.
             self._consumer_count += 1
             tag = f"results-{self._consumer_count}"
-            # The server keeps an earlier consumer on a lost node for a minute, and would give it every second result.
-            # Each new consumer therefore has a higher priority.
+            # The cluster keeps an earlier consumer on a lost server for a minute, and would give it every second
+            # result. Each new consumer therefore has a higher priority.
             arguments = {"x-priority": self._consumer_count}
             frames = methods.basic_consume(channel.number, self.queue, tag, arguments=arguments)
 

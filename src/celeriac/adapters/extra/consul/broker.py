@@ -31,7 +31,7 @@ from celeriac.adapters.simple.documents import DocumentBroker, Entry, after_ms, 
 from celeriac.adapters.simple.queues import QueueItem, Received
 
 
-class _Place(NamedTuple):
+class _Locator(NamedTuple):
     """The keys of a listed message."""
 
     key: str
@@ -101,24 +101,24 @@ class ConsulBroker(DocumentBroker):
         leases = {name.rpartition("~")[0]: key for key, kind, name in parts if kind == "lease"}
         for key, kind, name in parts:
             if kind == "msg" and name:
-                yield Entry.parse(name, _Place(key))
+                yield Entry.parse(name, _Locator(key))
             elif kind == "held":
                 # Only the copy of a large message can be without a lease key. The time in its name then applies.
                 lease = leases.get(name, "")
-                entry = Entry.parse(name.rpartition("~")[0], _Place(key, lease))
+                entry = Entry.parse(name.rpartition("~")[0], _Locator(key, lease))
                 yield entry._replace(due_ms=int(lease.rpartition("~")[2] or entry.due_ms), is_claimed=True)
 
     def _claim(self, queue: str, entries: Sequence[Entry], lease_s: float) -> Sequence[Received]:
         """Move each listed message to a new key below ``held/`` and create its lease key, atomically per message."""
         moves: list[tuple[str, bytes, int]] = []
         groups: list[list[Operation]] = []
-        for entry, pair in zip(entries, self._client.get_many([each.place.key for each in entries]), strict=True):
+        for entry, pair in zip(entries, self._client.get_many([each.locator.key for each in entries]), strict=True):
             if pair is not None:
                 held = entry.claimed(lease_s)
                 name = f"{held.name}~{uuid.uuid4().hex[:8]}"
                 write = self._write(self._key(queue, f"held/{name}"), pair.value)
                 lease = operation("set", self._key(queue, f"lease/{name}~{held.due_ms}"))
-                groups.append([*_removal(entry.place, pair.modify_index), write, lease])
+                groups.append([*_removal(entry.locator, pair.modify_index), write, lease])
                 moves.append((name, pair.value, held.deliveries))
 
         got: list[Received] = []
@@ -163,23 +163,25 @@ class ConsulBroker(DocumentBroker):
         return not self._lost([handle], [[*self._delete(queue, handle), *self._enqueue(target, message)]])
 
     def _read(self, queue: str, entries: Sequence[Entry]) -> Sequence[bytes]:
-        return [pair.value for pair in self._client.get_many([each.place.key for each in entries]) if pair is not None]
+        return [
+            pair.value for pair in self._client.get_many([each.locator.key for each in entries]) if pair is not None
+        ]
 
     def _discard(self, queue: str, entries: Sequence[Entry]) -> int:
-        return sum(done is not None for done in self._client.transact([_removal(each.place) for each in entries]))
+        return sum(done is not None for done in self._client.transact([_removal(each.locator) for each in entries]))
 
     def _queues(self) -> Iterable[str]:
         folders = [key.removeprefix(self._root) for key in self._client.keys(self._root, "/") if key.endswith("/")]
         return {unquote(folder[:-1]) for folder in folders} - {"", ".celeriac-state"}
 
 
-def _removal(place: _Place, modify_index: int = 0) -> list[Operation]:
+def _removal(locator: _Locator, modify_index: int = 0) -> list[Operation]:
     """Return operations that delete a listed message, and fail if it was taken or its lease was renewed.
 
     With a `modify_index`, they also fail if the key has been written since it was read.
     """
     # The operation delete-cas would succeed on a missing key, so a separate check comes first. A "get" fails on a
     # missing key. A renewal replaces the lease key, so reading the listed one detects that.
-    check = operation("check-index", place.key, index=modify_index) if modify_index else operation("get", place.key)
-    lease = [operation("get", place.lease), operation("delete", place.lease)] if place.lease else []
-    return [check, operation("delete", place.key), *lease]
+    check = operation("check-index", locator.key, index=modify_index) if modify_index else operation("get", locator.key)
+    lease = [operation("get", locator.lease), operation("delete", locator.lease)] if locator.lease else []
+    return [check, operation("delete", locator.key), *lease]

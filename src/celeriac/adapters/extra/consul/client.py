@@ -93,7 +93,7 @@ class ConsulClient:
             numbers = batch
             while numbers:
                 # An error names the position of an operation. This list has the group of each position.
-                owners = [number for number in numbers for _ in groups[number]]
+                group_numbers = [number for number in numbers for _ in groups[number]]
                 operations = [each for number in numbers for each in groups[number]]
                 answer = self._http.request("PUT", "txn?consistent", {409}, json=operations).json()
                 if not answer["Errors"]:
@@ -103,7 +103,7 @@ class ConsulClient:
                     break
 
                 # The whole transaction was rolled back, so the other groups are sent again.
-                failed = {owners[_conflicting(error)] for error in answer["Errors"]}
+                failed = {group_numbers[_conflicting(error)] for error in answer["Errors"]}
                 numbers = [number for number in numbers if number not in failed]
         return done
 

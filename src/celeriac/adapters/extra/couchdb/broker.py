@@ -36,7 +36,7 @@ _DUE_COMPARED = 100
 _CONFLICTS_MAX = 20
 
 
-class _Place(NamedTuple):
+class _Locator(NamedTuple):
     """The document of a listed message. It keeps its id when the message is replaced."""
 
     key: str
@@ -102,8 +102,8 @@ class CouchBroker(DocumentBroker):
     def _entries(self, queue: str, due_ms: object, page: int = _PAGE) -> Iterator[Entry]:
         """Yield the entries of a queue. `due_ms` is a value of that field, or a condition such as ``{"$gte": 0}``."""
         for each in self._find({"queue": _queue_key(queue), "due_ms": due_ms}, page):
-            place = _Place(each["_id"], each["_rev"])
-            yield Entry(each["rank"], each["stem"], each["due_ms"], each["deliveries"], "claim" in each, place)
+            locator = _Locator(each["_id"], each["_rev"])
+            yield Entry(each["rank"], each["stem"], each["due_ms"], each["deliveries"], "claim" in each, locator)
 
     def _list(self, queue: str) -> Iterable[Entry]:
         return {entry.stem: entry for entry in self._entries(queue, {"$gte": 0})}.values()
@@ -122,8 +122,8 @@ class CouchBroker(DocumentBroker):
     def _claim(self, queue: str, entries: Sequence[Entry], lease_s: float) -> Sequence[Received]:
         claim = uuid.uuid4().hex
         changed = list[Document]()
-        for entry, found in zip(entries, self._database.get_many([each.place.key for each in entries]), strict=True):
-            if found is not None and found["_rev"] == entry.place.revision:
+        for entry, found in zip(entries, self._database.get_many([each.locator.key for each in entries]), strict=True):
+            if found is not None and found["_rev"] == entry.locator.revision:
                 held = entry.claimed(lease_s)
                 changed.append({**found, "due_ms": held.due_ms, "deliveries": held.deliveries, "claim": claim})
         won = [each for each, is_saved in zip(changed, self._database.save(changed), strict=True) if is_saved]
@@ -155,11 +155,11 @@ class CouchBroker(DocumentBroker):
         return not self._change([handle], lambda each: {**document, "_id": each["_id"], "_rev": each["_rev"]})
 
     def _read(self, queue: str, entries: Sequence[Entry]) -> Sequence[bytes]:
-        found = self._database.get_many([each.place.key for each in entries])
+        found = self._database.get_many([each.locator.key for each in entries])
         return [from_json(each["payload"]) for each in found if each is not None]
 
     def _discard(self, queue: str, entries: Sequence[Entry]) -> int:
-        return sum(self._database.save([deletion(*each.place) for each in entries]))
+        return sum(self._database.save([deletion(*each.locator) for each in entries]))
 
     def _queues(self) -> Iterable[str]:
         # Each request finds the first message of the next queue in the index.

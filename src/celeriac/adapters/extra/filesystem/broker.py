@@ -106,9 +106,9 @@ class FileBroker(DocumentBroker):
                 with suppress(FileNotFoundError):  # its owner or another consumer was faster
                     until_ms = max(int(claim["until"]), int((self._claimed / claim[0]).stat().st_mtime * 1000))
                     if until_ms < after_ms(0):
-                        self._release(queue, [claim[0]])
+                        self._requeue_unchanged(queue, [claim[0]])
                     else:
-                        # This entry is only counted, and never claimed or read, so it needs no rank and no place.
+                        # This entry is only counted, and never claimed or read, so it needs no rank and no locator.
                         entries.append(Entry(0, claim[0], _NEVER_MS, is_claimed=True))
 
         for name in os.listdir(self._in):
@@ -126,7 +126,7 @@ class FileBroker(DocumentBroker):
 
     def _claim_file(self, queue: str, entry: Entry, lease_s: float) -> list[Received]:
         """Claim one file and return it as a list of one. The list is empty while Celery is still writing the file."""
-        path = self._in / entry.place
+        path = self._in / entry.locator
         with path.open("rb") as opened:
             # A name without Celeriac's additions was chosen by Celery, which writes its files in place, under a lock.
             if path.name.startswith(f"{entry.stem}."):
@@ -169,7 +169,7 @@ class FileBroker(DocumentBroker):
                 os.utime(self._claimed / handle, (until, until))
         return lost
 
-    def _release(self, queue: str, handles: Sequence[Any]) -> None:
+    def _requeue_unchanged(self, queue: str, handles: Sequence[Any]) -> None:
         for handle in handles:
             with suppress(FileNotFoundError):
                 (self._claimed / handle).rename(self._in / handle.split("~", 2)[2])
@@ -178,7 +178,7 @@ class FileBroker(DocumentBroker):
         count = 0
         for entry in entries:
             with suppress(FileNotFoundError):
-                (self._in / entry.place).unlink()
+                (self._in / entry.locator).unlink()
                 count += 1
         return count
 
@@ -186,7 +186,7 @@ class FileBroker(DocumentBroker):
         found: list[bytes] = []
         for entry in entries:
             with suppress(FileNotFoundError):
-                found.append((self._in / entry.place).read_bytes())
+                found.append((self._in / entry.locator).read_bytes())
         return found
 
     def _queues(self) -> Iterable[str]:

@@ -333,7 +333,7 @@ class KafkaBroker(SimpleBroker):
         if queue in _LETTERS:
             self._current().require(self._config.topic_of(queue), "Write", "Delete")  # or the search could not end
             return self._receive_alone(queue, limit, lease_s)
-        # Only the first step may raise. After it, an error would lose hold of the records that it has claimed.
+        # Only the first request may raise. After it, an error would lose the records that it has claimed.
         got = self._receive_shared(queue, limit, lease_s)
         got = self._move_countdowns(queue, got)
         if time.monotonic() >= self._delays_poll_at.get(queue, 0.0):
@@ -383,8 +383,8 @@ class KafkaBroker(SimpleBroker):
         self._gather_delayed()
         return super()._fill(queues, limit, wait_s)
 
-    def _hand_back(self, claims: Sequence[UnackedMessage]) -> None:
-        super()._hand_back(claims)
+    def _requeue_undelivered(self, messages: Sequence[UnackedMessage]) -> None:
+        super()._requeue_undelivered(messages)
         self._gather_delayed()
 
     def _gather_delayed(self) -> None:
@@ -401,7 +401,7 @@ class KafkaBroker(SimpleBroker):
                     held = [each for each in self._undelivered if each.received.handle[:2] in positions]
                     held = [each for each in held if each.received.handle.topic == topic]
                     self._drop(held)
-                super()._hand_back(sorted(held, key=lambda claim: claim.due_at))
+                super()._requeue_undelivered(sorted(held, key=lambda each: each.due_at))
 
     def _receive_alone(self, queue: str, limit: int, lease_s: float) -> Sequence[Received]:
         """Claim records for a purge or a search of letters, which must see all partitions of the topic.
@@ -509,17 +509,17 @@ class KafkaBroker(SimpleBroker):
         """Return three maps of offsets by partition: claimed, with a claim that has ended, and never delivered."""
         cluster = self._current()
         bounds, states = self._bounds_and_progress(topic)
-        holders = {each.holder for state in states.values() for each in state.unfinished.values()}
-        reports = {holder: cluster.reports(topic, holder, bounds) for holder in holders}
-        has_members = bool(holders) and cluster.has_members(topic)
+        claimants = {each.claimant for state in states.values() for each in state.unfinished.values()}
+        reports = {claimant: cluster.reports(topic, claimant, bounds) for claimant in claimants}
+        has_members = bool(claimants) and cluster.has_members(topic)
 
         # A record has *returned* if it is unfinished and its claim has ended. While the group has members, all
-        # unfinished records count as claimed. Without members, the lease in the holder's report decides.
+        # unfinished records count as claimed. Without members, the lease in the claimant's report decides.
         claimed: dict[int, list[int]] = {number: [] for number in bounds}
         returned: dict[int, list[int]] = {number: [] for number in bounds}
         for number, state in states.items():
-            for offset, (_, holder) in state.unfinished.items():
-                report = reports[holder].get(number) or Report()
+            for offset, (_, claimant) in state.unfinished.items():
+                report = reports[claimant].get(number) or Report()
                 if offset in bounds[number] and offset not in report.finished:
                     is_held = has_members or (offset in report.held and report.until_at > time.time())
                     (claimed if is_held else returned)[number].append(offset)

@@ -5,8 +5,8 @@ Celeriac keeps its shared state in that metadata (`celeriac.adapters.extra.kafka
 topic:
 
 - ``GROUP``, which the workers join, has the *progress* of each partition: which of its records are unfinished.
-- ``GROUP.HOLDER`` has the *reports* of the member with the id ``HOLDER``. They list the records that it has claimed or
-  finished in partitions that it no longer owns.
+- ``GROUP.CLAIMANT`` has the *reports* of the member with the id ``CLAIMANT``. They list the records that it has claimed
+  or finished in partitions that it no longer owns.
 - ``GROUP.demand`` has the last *announcement* by which a member has asked busy members for their partitions.
 - ``GROUP.queue.TOPIC``, the *listing group*, only shows by its existence that the topic is a queue.
 
@@ -462,15 +462,17 @@ class KafkaCluster:
             if state.oldest > bounds[number].start:
                 self.delete_before(topic, number, state.oldest)
 
-    def reports(self, topic: str, holder: str, partitions: Collection[int]) -> dict[int, Report]:
+    def reports(self, topic: str, claimant: str, partitions: Collection[int]) -> dict[int, Report]:
         """Return a member's reports by partition."""
-        commits = self.commits(self._reports_group(topic, holder), [TopicPartition(topic, each) for each in partitions])
+        commits = self.commits(
+            self._reports_group(topic, claimant), [TopicPartition(topic, each) for each in partitions]
+        )
         return {each.partition: Report.decode(each.metadata) for each in commits}
 
-    def write_reports(self, topic: str, holder: str, reports: Mapping[int, Report]) -> None:
+    def write_reports(self, topic: str, claimant: str, reports: Mapping[int, Report]) -> None:
         """Replace a member's reports in some partitions."""
         commits = [TopicPartition(topic, partition, 0, report.encode()) for partition, report in reports.items()]
-        self.commit(self._reports_group(topic, holder), commits)
+        self.commit(self._reports_group(topic, claimant), commits)
 
     def demand(self, topic: str) -> Demand:
         """Return the last announcement of a topic's members."""
@@ -481,8 +483,8 @@ class KafkaCluster:
         """Replace that announcement."""
         self.commit(self._reports_group(topic, "demand"), [TopicPartition(topic, 0, 0, demand.encode())])
 
-    def _reports_group(self, topic: str, holder: str) -> str:
-        return f"{self.config.group_of(topic)}.{holder}"
+    def _reports_group(self, topic: str, claimant: str) -> str:
+        return f"{self.config.group_of(topic)}.{claimant}"
 
     # ---------------------------------------------------------------- browsing
 

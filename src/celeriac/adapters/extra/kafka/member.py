@@ -4,10 +4,10 @@ Kafka assigns each partition to one member of the group, its *owner*, and assign
 member joins or leaves. The owner *commits* each claim and each acknowledgement: it stores the partition's offset with a
 list of the unfinished records, as *spans* of consecutive offsets. Kafka refuses the commits of a former owner.
 
-The member that has claimed a record is its *holder*. A claim outlasts a rebalance, so the holder may no longer be the
-owner. It then writes *reports*, which say what it still holds, until when, and what it has finished. The owner reads
-them in a periodic *review*. A record whose claim has ended unfinished has *returned*, and is delivered again. A record
-that was never delivered is *fresh*.
+The member that has claimed a record is its *claimant*. A claim outlasts a rebalance, so the claimant may no longer be
+the owner. It then writes *reports*, which say what it still holds, until when, and what it has finished. The owner
+reads them in a periodic *review*. A record whose claim has ended unfinished has *returned*, and is delivered again. A
+record that was never delivered is *fresh*.
 
 A member is *busy* for as long as its worker does not ask for records, and the records in its partitions then wait. A
 member whose worker does ask announces its *demand*. A busy member leaves the group, and so passes on its partitions,
@@ -286,7 +286,7 @@ class Member:
                 self._prepare(limit + _LOOKAHEAD)
                 got = self._claim(limit, lease_s, queue)
             except FAILURES as exc:
-                # Joining again restores the committed state, whatever this step has left behind.
+                # Joining again restores the committed state, whatever this call has left behind.
                 self.leave()
                 if error_code(exc) not in _NOT_THE_OWNER:
                     raise
@@ -379,13 +379,15 @@ class Member:
     def _review(self) -> None:
         """Learn what became of the claims that were not settled through this owner.
 
-        Each unfinished record of an owned partition has a holder, which may be another member. If the holder has
+        Each unfinished record of an owned partition has a claimant, which may be another member. If the claimant has
         acknowledged it in a report, it is removed from the partition's state, which is then committed. If its lease has
         ended, it is added to `_returned`, to be delivered again.
         """
         self._review_at = time.monotonic() + _REVIEW_S
-        holders = {span.holder for owned in self._owned.values() for span in owned.progress.unfinished.spans}
-        reports = {holder: self._cluster.reports(self._topic, holder, self._owned) for holder in holders - {self._id}}
+        claimants = {span.claimant for owned in self._owned.values() for span in owned.progress.unfinished.spans}
+        reports = {
+            claimant: self._cluster.reports(self._topic, claimant, self._owned) for claimant in claimants - {self._id}
+        }
 
         # After an outage, no lease may end. Minus infinity is earlier than the end of every lease.
         now = time.time() if self._leases_may_end() else -math.inf
@@ -406,8 +408,8 @@ class Member:
 
             finished: list[int] = []
             for span in owned.progress.unfinished.spans:
-                if span.holder != self._id:
-                    finished += self._review_other(number, span, reports[span.holder].get(number) or Report(), now)
+                if span.claimant != self._id:
+                    finished += self._review_other(number, span, reports[span.claimant].get(number) or Report(), now)
                 elif reviews_own:
                     finished += self._review_own(number, span, now)
             for offset in finished:
@@ -425,8 +427,8 @@ class Member:
         finished = offsets & report.finished
         finished.update(offset for partition, offset in self._finished if partition == number and offset in offsets)
         if now > -math.inf:  # otherwise there was an outage, and no claim may end
-            # A claim has ended if the holder's lease has, or if its report does not list the record. The record can be
-            # delivered again only once its value has been fetched.
+            # A claim has ended if the claimant's lease has, or if its report does not list the record. The record can
+            # be delivered again only once its value has been fetched.
             ended = offsets if report.until_at <= now else offsets - report.held
             fetched = self._owned[number].values.keys() & (ended - finished)
             self._returned.extend((number, offset) for offset in sorted(fetched))
@@ -590,7 +592,7 @@ class Member:
             crowded, self._scattered = self._scattered, {}
             for number, owned in self._owned.items():
                 if len(owned.progress.unfinished.spans) > _SPANS_MAX:
-                    crowded[number] = [span for span in owned.progress.unfinished.spans if span.holder == self._id]
+                    crowded[number] = [span for span in owned.progress.unfinished.spans if span.claimant == self._id]
             for number, spans in crowded.items():
                 shortest = sorted(spans, key=lambda span: span.count)[: len(spans) * 3 // 4]
                 found += [(number, offset) for span in shortest for offset in span.offsets()]

@@ -29,7 +29,7 @@ class Unfinished(NamedTuple):
     """A record that was delivered and is not acknowledged."""
 
     deliveries: int
-    holder: str
+    claimant: str
     """The id of the `Member` that claimed it last."""
 
 
@@ -39,7 +39,7 @@ class Span(msgspec.Struct, array_like=True):
     first: int
     count: int
     deliveries: int = 0
-    holder: str = ""
+    claimant: str = ""
 
     def offsets(self) -> range:
         """Return the offsets."""
@@ -60,7 +60,7 @@ class SpanMap(MutableMapping[int, Unfinished]):
 
     def __getitem__(self, offset: int) -> Unfinished:
         span = self.spans[self._index_of(offset)]
-        return Unfinished(span.deliveries, span.holder)
+        return Unfinished(span.deliveries, span.claimant)
 
     def __setitem__(self, offset: int, state: Unfinished) -> None:
         spans = self.spans
@@ -69,7 +69,11 @@ class SpanMap(MutableMapping[int, Unfinished]):
             self.pop(offset, None)
             index = bisect.bisect(spans, offset, key=_FIRST)
         before = spans[index - 1] if index else None
-        if before is not None and before.first + before.count == offset and (before.deliveries, before.holder) == state:
+        if (
+            before is not None
+            and before.first + before.count == offset
+            and (before.deliveries, before.claimant) == state
+        ):
             before.count += 1
         else:
             spans.insert(index, Span(offset, 1, *state))
@@ -78,7 +82,7 @@ class SpanMap(MutableMapping[int, Unfinished]):
         index = self._index_of(offset)
         span = self.spans[index]
         if offset > span.first:
-            self.spans.insert(index, Span(span.first, offset - span.first, span.deliveries, span.holder))
+            self.spans.insert(index, Span(span.first, offset - span.first, span.deliveries, span.claimant))
             index += 1
         span.count -= offset + 1 - span.first
         span.first = offset + 1

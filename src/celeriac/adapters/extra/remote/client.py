@@ -223,7 +223,7 @@ class RemoteBroker(RemoteStore, Broker):
         return settled
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
-        """Renew the session's lease, release its orphans, and return those of `receipts` that are no longer held.
+        """Renew the session's lease, requeue its orphans, and return those of `receipts` that are no longer held.
 
         One lease covers all claims of the session, and the server lists them at each renewal. If the reply to a
         `take` or `settle` is lost, this process never learns of the claims in it, and yet keeps renewing them. Such a
