@@ -4,10 +4,10 @@ RabbitMQ only reports how many messages of a queue are ready. It does not expose
 by other consumers. The count of claimed messages therefore covers this broker object alone. The count of delayed
 messages covers only the tasks that are already due, but that a full queue has refused (`refused.py`).
 
-The *parked* messages of all task queues share one queue, `PARKED`. A message is parked if a worker did not know its
-task, or if it was delayed and its task queue no longer existed when it became due. The latter kind is called
-*unrouted*. Workers call `revive` regularly with the names of their tasks. That *scans* the parked queue: it reads the
-messages, and returns those that can run now to their task queues.
+The parked messages of all task queues share one queue, `PARKED`. A message is parked if a worker did not know its task,
+or if it was delayed and its task queue no longer existed when it became due. The latter kind is called *unrouted*.
+Workers call `revive` regularly with the names of their tasks. That scans the parked queue, and returns the messages
+that can run now to their task queues.
 """
 
 from __future__ import annotations
@@ -173,9 +173,9 @@ class AmqpAdmin(BrokerAdmin):
     def _dead_queues_to_count(self, server_names: Sequence[str]) -> list[str]:
         """Return the dead-letter queues, except those that were missing and still have no entry in the catalog.
 
-        The server logs each request for a missing queue as an error. To avoid such requests, Celeriac records the
-        queues that it creates in the *catalog* (`catalog.py`). A queue that an operator has created has no entry there,
-        so the server is still asked once for each dead-letter queue.
+        The server logs each request for a missing queue as an error. The queue catalog avoids such requests
+        (`catalog.py`). A queue that an operator has created has no entry there, so the server is still asked once for
+        each dead-letter queue.
         """
         dead_queues = [dead_queue(name) for name in server_names]
         missing = self._broker.missing_queues.still_missing(self._browser.last_missing(dead_queues))

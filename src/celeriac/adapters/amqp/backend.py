@@ -61,7 +61,7 @@ class _Operation:
     """The channel of one operation on one queue.
 
     The caller uses `declare`, then `lock` to read the value, and then `replace` if it wants to change the value. To
-    find the end of the queue, `lock` publishes a *fence*: an empty message that arrives after all earlier ones.
+    find the end of the queue, `lock` publishes a fence.
     """
 
     def __init__(self, connection: SharedAmqpConnection, queue: str) -> None:
@@ -119,8 +119,8 @@ class _Operation:
     def lock(self) -> Stored | None:
         """Lock the queue and return its value. Raises `_Busy`.
 
-        A consumer is not told when it has received everything. This therefore publishes a *fence*, an empty message
-        that marks the end of the queue. The value is the last message that arrives before the fence.
+        A consumer is not told when it has received everything. This therefore publishes a fence, and the value is the
+        last message that arrives before it.
         """
         try:
             consume = methods.basic_consume(self.channel.number, self._queue, "lock", exclusive=True)

@@ -5,19 +5,19 @@ other modules, because RabbitMQ differs from the other stores in several ways:
 
 - The server pushes messages to a consumer, from the first `listen` or `take` on
   (`celeriac.adapters.amqp.consumer.push`). `take` returns those that have arrived.
-- There are no timed leases. A delivery is *held* until it is acknowledged or its channel closes, and then the server
+- There are no timed leases. A claim lasts until the delivery is acknowledged or its channel closes, and then the server
   requeues it. `extend` therefore only reports the deliveries that were lost. A background thread maintains the
-  connection and the held deliveries (`celeriac.adapters.amqp.consumer.node`).
+  connection and the unacked deliveries (`celeriac.adapters.amqp.consumer.node`).
 - A delivered message cannot be changed. To delay it, bury it or record that its task is running, the broker publishes a
-  *copy* and acknowledges the original (`celeriac.adapters.amqp.consumer.republish`). A delivery that is held for long
-  is copied to a *hold queue* that only this worker consumes, because the server limits how long a delivery may stay
-  unacknowledged (`celeriac.adapters.amqp.consumer.relay`).
+  copy and acknowledges the original (`celeriac.adapters.amqp.consumer.republish`). A delivery that is held for long
+  is relayed, because the server limits how long a delivery may stay unacknowledged
+  (`celeriac.adapters.amqp.consumer.relay`).
 - `settle` is not a transaction, and applies only the verdicts. The node publishes a task's follow-ups with
   `publish_follow_ups` and writes its result before it acknowledges the message.
-- The server has no place for cancellations, pauses or failed tasks. They are kept in a *state store*, a separate
-  backend, which also detects duplicate copies. Without one, the broker keeps none of these.
-- The server does not say whether the task of a redelivered message was running. Such a message is a *suspect*. Before
-  its task starts, the worker copies it to the hold queue, marked as running, so that a further crash is counted.
+- The server cannot store cancellations, pauses or failed tasks. They are kept in the state store, which also detects
+  duplicate copies. Without one, the broker keeps none of these.
+- The server does not say whether the task of a redelivered message was running. Before the task of such a message
+  starts, the worker therefore relays it, marked as running, so that a further crash is counted.
 
 The broker has one connection for consuming and one for publishing. A process that only sends uses a single connection.
 """

@@ -355,9 +355,9 @@ class QueueBrowser:
 def _task_copy(delivery: GetOk, queue: str) -> Outgoing:
     """Build a copy of a waiting task. It keeps the sender's routing, and the signs that it may have run.
 
-    The server's delivery count starts at 0 for the copy, so it is added to the *marks*, which are Celeriac's own record
-    in the message. A task that was delivered before is marked as a *suspect*: it may have been running in a worker that
-    died. The copy id is an alias of the original's, so that the detection of duplicates treats both as the same copy.
+    The server's delivery count starts at 0 for the copy, so it is added to the delivery marks. A task that was
+    delivered before is marked as maybe started. The copy id is an alias of the original's, so that the detection of
+    duplicates treats both as the same copy.
     """
     _, marks, deaths, delivery_count = decode_message(delivery.header, delivery.body, queue)
     marks = structs.replace(

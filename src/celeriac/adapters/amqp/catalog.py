@@ -1,8 +1,8 @@
-"""The record of which of Celeriac's own queues exist, kept on the server as bindings (ADR 78).
+"""The queue catalog, which says which of Celeriac's own queues exist, kept on the server as bindings (ADR 78).
 
-Delay, due, front and dead-letter queues are created when a process first needs them, and workers must then keep them from
-expiring (`consumer/keep_alive.py`). AMQP cannot list queues, and the server logs each request for a missing one as an error.
-So a process that declares such a queue also adds an *entry*: a binding from the exchange `_CATALOG` to the exchange
+Delay, due, front and dead-letter queues are created when a process first needs them, and workers must then keep them
+from expiring (`consumer/keep_alive.py`). AMQP cannot list queues, and the server logs each request for a missing one as
+an error. So a process that declares such a queue also adds a binding from the exchange `_CATALOG` to the exchange
 `_FOUND`, with the queue's name as its key. No policy or limit on queues affects it.
 
 Bindings cannot be listed either. To look a name up, a worker publishes a message with that key, and sees whether it

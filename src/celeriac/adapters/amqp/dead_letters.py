@@ -5,9 +5,8 @@ share one queue, `PARKED`, so that a worker can check for them with a single cou
 message there whose task queue has been deleted. Messages that the server or another program dead-lettered into these
 queues are listed and can be revived, too.
 
-A copy carries *marks* (`DeliveryMarks`): Celeriac's record of the message's crashes and earlier starts, and a copy id
-by which workers recognize duplicates (`dedupe.py`). `DeadLetterInfo` describes why Celeriac has made a dead letter. If
-the server has dead-lettered the message instead, that description comes from the header ``x-death``.
+A dead letter keeps its delivery marks. `DeadLetterInfo` describes why Celeriac has made a dead letter. If the server
+has dead-lettered the message instead, that description comes from the header ``x-death``.
 """
 
 from __future__ import annotations

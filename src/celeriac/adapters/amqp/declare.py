@@ -2,10 +2,10 @@
 
 Each declaration is a plain value that tests can compare and that encodes itself as frames.
 
-To *declare* a queue is to create it unless it exists. If it exists with other arguments, the server refuses the
-declaration and names one difference. That is the only way in which AMQP shows the arguments of a queue, so `Declarer`
-learns them by correcting its declaration until the server accepts it. A *passive* declaration creates nothing and
-compares nothing; it only fails if the queue is missing.
+A declaration creates a queue unless it exists. If it exists with other arguments, the server refuses the declaration
+and names one difference. That is the only way in which AMQP shows the arguments of a queue, so `Declarer` learns them
+by correcting its declaration until the server accepts it. A *passive* declaration creates nothing and compares nothing;
+it only fails if the queue is missing.
 """
 
 from __future__ import annotations

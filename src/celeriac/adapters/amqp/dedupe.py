@@ -1,44 +1,44 @@
 """Deduplication of message copies through a key-value store.
 
 A message is moved by publishing a copy and then acknowledging the original. A crash between the two leaves both, and
-both are delivered. Each message therefore has a *copy id* (`CopyId`). Its *root* is shared by all copies of one call,
-and its *generation* is one more than that of the message it replaces. A consumer that receives a possible duplicate
-*claims* it, and the store records the copy that was taken last (`DedupRecord`). Making a copy does not use the store.
-In this module, "claim" always has that meaning, and the *name* of a copy is its copy id as text.
+both are delivered. Each message therefore has an id for its copy (`CopyId`), whose text is the name of that copy. Its
+*copy root* is shared by all copies of one call, and its *generation* is one more than that of the message it replaces.
+A consumer that receives a possible duplicate deduplicates it. Making a copy does not use the store.
 
 **A message is discarded only if another copy of it, of the same or a later generation, was taken** (`is_superseded`).
 
 Some copy always runs, for this reason. The store names only a copy that a consumer has received. That consumer
 acknowledges the copy in only three cases: the task has ended, the server has confirmed a replacement, or the store has
 named another copy. Neither the replacement nor that other copy has an earlier generation. So the copy that the store
-names last, or one that replaces it, is in the broker until the task has ended, and nothing supersedes it. A claim that
-is late, repeated or forgotten does not change that.
+names last, or one that replaces it, is in the broker until the task has ended, and nothing supersedes it. A dedup
+record that is late, repeated or forgotten does not change that.
 
-That assumes that the server keeps what it has delivered. A classic queue may deliver a message before it is on disk, and
-lose it in a crash. A consumer that loses its channel therefore withdraws such claims (`Deduplicator.withdraw`).
+That assumes that the server keeps what it has delivered. A classic queue may deliver a message before it is on disk,
+and lose it in a crash. A consumer that loses its channel therefore withdraws such records (`Deduplicator.withdraw`).
 
-Whatever is not superseded runs. If the claim shows that the task may have started elsewhere, it is marked as a repeat
-(`judge_copy`). That happens in two cases:
+Whatever is not superseded runs. If the dedup record shows that the task may have started elsewhere, it is marked as a
+repeat (`judge_copy`). That happens in two cases:
 
 - The server has delivered the very same copy twice, as a delay queue may. That cannot be told from a message that was
   requeued and then moved by an operator's tool, which would be the only one left.
-- A *suspect*, which is a message that came back from a lost consumer, is claimed before the copy that replaces it:
+- A maybe-started message is recorded before the copy that replaces it:
 
   1. Node A publishes a copy (generation 1) and dies before it acknowledges the original (generation 0).
-  2. Node B receives the original, which is now a suspect, and claims it.
+  2. Node B receives the original, which is now maybe started, and records it.
   3. Node C receives the copy. Generation 0 does not supersede it, so it runs as a possible repeat.
 
-  The task rarely runs on both nodes. Before B starts it, B makes its own copy of generation 1 and claims that. Of the
-  two copies of generation 1, the first that is claimed supersedes the other.
+  The task rarely runs on both nodes. Before B starts it, B makes its own copy of generation 1 and records that. Of the
+  two copies of generation 1, the first that is recorded supersedes the other.
 
 A sender with a state store gives each message a random root (`original_copy`). Any other message gets a *late root*
 from the consumer that receives it. Its redelivery gets another one, so neither is ever discarded for the other. Late
-roots share one claim for each task id, so the later delivery can still be marked as a possible repeat of the earlier.
+roots share one dedup record for each task id, so the later delivery can still be marked as a possible repeat of the
+earlier.
 
-Follow-ups (the next step of a chain, callbacks, a retry) are published before their parent is acknowledged, so a parent
-that runs again publishes them again. Their root derives from the parent's *lineage*, a digest that is the same for all
-copies of the parent (`lineage_of`). That makes the repeated follow-ups copies of one generation: the first that is
-claimed runs.
+Follow-ups (the next step of a chain, callbacks, a retry) are published before the delivery that has caused them, their
+parent, is acknowledged. So a parent that runs again publishes them again. Their root derives from the parent's
+*lineage*, a digest that is the same for all copies of the parent (`lineage_of`). That makes the repeated follow-ups
+copies of one generation: the first that is recorded runs.
 
 A parent that has published its retry may run again too, and then succeed. The parent and the retry would each send the
 next step. A retry therefore keeps the lineage of the call's first try in its root. Its follow-ups with another task id,
@@ -167,8 +167,7 @@ def needs_dedup(text: str, *, was_delivered: bool, was_forwarded: bool) -> bool:
 
     Args:
         text: Its copy id, if any.
-        was_delivered: It was requeued, or comes from a *hold queue*. That is a queue which only one node consumes, and
-            to which that node moves messages that it has already received (`consumer/relay.py`).
+        was_delivered: It was requeued, or comes from a hold queue.
         was_forwarded: It has passed through another queue, such as a delay queue, which may forward it twice.
     """
     if was_delivered:

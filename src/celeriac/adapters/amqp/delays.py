@@ -6,8 +6,8 @@ other to its alternate exchange, the next level. All task queues share the level
 
 A level's queue keeps each expired message until the next queue has confirmed it, and forwards nothing more once 32 are
 unconfirmed. If the levels led directly to the task queues, one task queue that is full, or on a lost server, would
-therefore stop the delayed tasks of all queues. So after level 0, a further header selects the task queue's own *due
-queue*, which forwards at once and keeps what is refused. Only that queue's tasks then wait.
+therefore stop the delayed tasks of all queues. So after level 0, a further header selects the task queue's own due
+queue, which forwards at once and keeps what is refused. Only that queue's tasks then wait.
 
     ENTRY -> levels -> DUE -> due queue -> DELIVERY -> task queue
 

@@ -1,6 +1,6 @@
 """The count of the due tasks that a bounded queue has refused.
 
-When a delayed task is due, it passes the *due queue* of its task queue (`delays.py`). If the task queue is full and
+When a delayed task is due, it passes the due queue of its task queue (`delays.py`). If the task queue is full and
 refuses it, the task waits in that due queue. The server tries again only after minutes, even if the task queue has long
 been empty. AMQP reports a due queue as empty meanwhile, so the count comes from the state store (ADR 81).
 

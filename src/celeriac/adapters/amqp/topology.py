@@ -3,10 +3,10 @@
 The *entities* are the queues and exchanges that the app defines. A `KnownQueue` has the properties that a queue really
 has on the server, which may differ.
 
-A delayed message waits in the *delay queues*, which all task queues share (`delays.py`). There is one for each power of
-two seconds, called a *level*. The levels are declared in groups, called *tiers*, when a delay first needs them. A task
-queue is *bound to the delays* once it has the bindings, and the *due queue* of its own, through which due messages
-reach it. Celery's clients use a separate set of delay queues, which workers declare for them (`celery_delays.py`).
+There is one delay queue for each power of two seconds, called a *delay level* (`delays.py`). The levels are declared in
+groups, called *tiers*, when a delay first needs them. A task queue is *bound to the delays* once it has the bindings,
+and the due queue, through which due messages reach it. Celery's clients use a separate set of delay queues, which
+workers declare for them (`celery_delays.py`).
 """
 
 from __future__ import annotations

@@ -51,9 +51,9 @@ class MemcachedBackend(AtomicKeyValueBackend):
     ``cache_backend_options`` are passed to the client. The transport option ``value_bytes_max`` raises the size limit
     for a server that was started with ``-I``.
 
-    A server is *lost* if it has not answered for the connection timeout while another one did. Writes of its keys are
-    then rejected. Only a task's FAILURE is stored on another server, the *substitute*, where readers look for it too.
-    Callers thus learn of the failure, and stop waiting.
+    A server counts as lost if it has not answered for the connection timeout while another one did. Writes of its keys
+    are then rejected. Only a task's FAILURE is stored on another server, the *substitute*, where readers look for it
+    too. Callers thus learn of the failure, and stop waiting.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:

@@ -3,10 +3,10 @@
 Proton's blocking client serves one thread and sends no heartbeats between calls, so this module drives Proton's
 protocol engine itself. The engine is not thread-safe: its objects are used, and freed, only under one lock.
 
-In AMQP 1.0, messages travel over *links*, each of which sends to or receives from one queue. The server sends a message
-only while the receiving link has *credit*, the number of messages that it has asked for. *Draining* a link makes the
-server send what it has and use up the rest of the credit. A *delivery* is one transfer of a message, and *settling* it
-ends the claim.
+In AMQP 1.0, messages travel over *AMQP links*, each of which sends to or receives from one queue. The server sends a
+message only while the receiving link has *link credit*, the number of messages that it has asked for. *Draining* a link
+makes the server send what it has and use up the rest of the credit. A *delivery* is one transfer of a message, and
+*settling* it ends the claim.
 """
 
 from __future__ import annotations

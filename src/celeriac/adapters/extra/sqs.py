@@ -3,13 +3,13 @@
 The body of an SQS message is Celery's JSON envelope. Celery encodes it with base64 once more, and reads both forms.
 
 A queue's *redrive policy* moves a message to a dead-letter queue after a number of receives. SQS counts every receive,
-also if the worker gives the message back although its task has not failed, for example because it has not started it.
-In that case the worker sends a copy, whose count starts anew, and deletes the original. On a FIFO queue a copy would
-lose its place in the order, so the worker keeps the message where it can. `SqsBroker._requeue` lists the cases.
+also if the worker requeues the message although its task has not failed, for example because it has not started it. In
+that case the worker requeues it as a copy, whose count starts anew. On a FIFO queue a copy would lose its position, so
+the worker keeps the message in its own process where it can. `SqsBroker._requeue` lists the cases.
 
-Each message of a FIFO queue belongs to a *group*. SQS delivers a group in order, and delivers none of its further
-messages while one is claimed. On a standard queue, the group holds the *lane* of the message, the key by which tenants
-are served fairly.
+Each message of a FIFO queue belongs to a *message group*. SQS delivers a group in order, and delivers none of its
+further messages while one is claimed. On a standard queue, the group holds the lane of the message, so that tenants are
+served fairly.
 """
 
 from __future__ import annotations

@@ -2,12 +2,11 @@
 
 STOMP cannot fetch a message or change a prefetch limit, and ActiveMQ moves a message that is refused to its own dead
 letter queue. Each claimed message therefore has a subscription of its own, with a prefetch limit of one. Ending the
-subscription returns exactly that message. Such a subscription is called a *slot* here, which is unrelated to the slots
-of a worker. `receive` opens free slots, the server *pushes* a message into each, and `receive` then claims those
-messages.
+subscription returns exactly that message. `receive` opens free subscriptions, the server pushes a message into each,
+and `receive` then claims those messages.
 
-A *receipt* is STOMP's confirmation that the server has processed a frame. A *listing* is a subscription that shows the
-messages of a queue without claiming them.
+A *STOMP receipt* is the confirmation that the server has processed a frame. A *listing* is a subscription that shows
+the messages of a queue without claiming them.
 """
 
 from __future__ import annotations
@@ -45,9 +44,9 @@ _TRAITS = Traits(
     poll_s=0.05,  # a poll only reads what the server has pushed
     depth_counts_all=False,
 )
-_FREE_SLOTS_MAX = 32
+_FREE_SUBSCRIPTIONS_MAX = 32
 _IDLE_S = 1.0
-"""After this time without a poll, a queue's free slots are closed, so that other workers get their messages."""
+"""After this time without a poll, a queue's free subscriptions end, so that other workers get their messages."""
 _DELAY = "AMQ_SCHEDULED_DELAY"
 
 _Frame = tuple[str, dict[str, Any], bytes]
@@ -55,24 +54,24 @@ _Frame = tuple[str, dict[str, Any], bytes]
 
 class _Handle(NamedTuple):
     queue: str
-    slot: str
+    subscription: str
     ack_id: str
     message_id: str
 
 
 @dataclass
 class _Queue:
-    slots: dict[str, set[_Handle]] = field(default_factory=dict)
-    """The claimed messages of each subscription. A slot without any is free."""
+    subscriptions: dict[str, set[_Handle]] = field(default_factory=dict)
+    """The claimed messages of each subscription. One without any is free."""
     pushed: list[Received] = field(default_factory=list)
-    """Messages that have arrived in free slots."""
+    """Messages that have arrived in free subscriptions."""
     polled_until: float = 0.0
     """The monotonic time at which the last poll ended. During a poll, it is in the future."""
     may_push: bool = False
     """Whether this connection has done something to which the server may still respond with a message."""
 
-    def free_slots(self) -> list[str]:
-        return [slot for slot, claimed in self.slots.items() if not claimed]
+    def free_subscriptions(self) -> list[str]:
+        return [subscription for subscription, claimed in self.subscriptions.items() if not claimed]
 
 
 class _Connection:
@@ -89,11 +88,11 @@ class _Connection:
         self._changed = threading.Condition()
         """Protects the attributes below. It is never held during a write, because the driver's thread needs it."""
         self._writing = threading.RLock()
-        """Keeps changes of slots in the order of their frames."""
+        """Keeps changes of subscriptions in the order of their frames."""
         self._ids = map(str, itertools.count())
         self._queues: dict[str, _Queue] = defaultdict(_Queue)
-        self._slot_queues: dict[str, str] = {}
-        """The queue of each slot."""
+        self._subscribed_queues: dict[str, str] = {}
+        """The queue of each subscription."""
         self._browsed: dict[str, list[Any]] = {}
         """By the id of its subscription, the frames of each listing in progress."""
         self._answered: set[str] = set()
@@ -141,7 +140,7 @@ class _Connection:
         sock = client.transport.socket
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, pack_timeout(math.ceil(self._timeout_s)))
-        threading.Thread(target=self._close_idle_slots, name="celeriac-stomp", daemon=True).start()
+        threading.Thread(target=self._unsubscribe_idle, name="celeriac-stomp", daemon=True).start()
 
     def close(self) -> None:
         if self.error is None and self._server is not None:
@@ -199,17 +198,17 @@ class _Connection:
 
     def on_message(self, frame: Any) -> None:
         headers = frame.headers
-        slot = frame.headers.get("subscription")
+        subscription = frame.headers.get("subscription")
 
         with self._changed:
-            if slot in self._browsed and headers.get("browser") == "end":
-                self._answered.add(slot)
-            elif slot in self._browsed:
-                self._browsed[slot].append(frame)
-            elif (queue := self._slot_queues.get(slot)) is not None:
+            if subscription in self._browsed and headers.get("browser") == "end":
+                self._answered.add(subscription)
+            elif subscription in self._browsed:
+                self._browsed[subscription].append(frame)
+            elif (queue := self._subscribed_queues.get(subscription)) is not None:
                 if _DELAY in headers and "scheduledJobId" not in headers:
                     self.has_scheduler = False
-                handle = _Handle(queue, slot, headers["ack"], headers["message-id"])
+                handle = _Handle(queue, subscription, headers["ack"], headers["message-id"])
                 deliveries = 2 if headers.get("redelivered") == "true" else 1
                 self._queues[queue].pushed.append(Received(handle, frame.body or b"", deliveries))
             self._changed.notify_all()
@@ -265,24 +264,31 @@ class _Connection:
         return [("BEGIN", dict(name), b""), *inside, ("COMMIT", dict(name), b"")]
 
     def receive(self, queue: str, limit: int, wait_s: float) -> Sequence[Received]:
-        """Open free slots for up to `limit` messages, and claim what the server has pushed into them."""
+        """Open free subscriptions for up to `limit` messages, and claim what the server has pushed into them."""
         deadline = time.monotonic() + wait_s
         with self._writing:
             with self._changed:
                 state = self._queues[queue]
-                # This keeps `_close_idle_slots` from closing the free slots during the poll.
+                # This keeps `_unsubscribe_idle` from ending the free ones during the poll.
                 state.polled_until = max(state.polled_until, deadline + self._timeout_s)
-                slots = [next(self._ids) for _ in range(min(limit, _FREE_SLOTS_MAX) - len(state.free_slots()))]
-                state.slots |= {slot: set() for slot in slots}
-                self._slot_queues |= dict.fromkeys(slots, queue)
+                subscriptions = [
+                    next(self._ids)
+                    for _ in range(min(limit, _FREE_SUBSCRIPTIONS_MAX) - len(state.free_subscriptions()))
+                ]
+                state.subscriptions |= {subscription: set() for subscription in subscriptions}
+                self._subscribed_queues |= dict.fromkeys(subscriptions, queue)
             headers = {"destination": self._destination(queue), "ack": "client-individual", "activemq.prefetchSize": 1}
-            receipt = self._write([("SUBSCRIBE", {**headers, "id": slot}, b"") for slot in slots]) if slots else None
+            receipt = (
+                self._write([("SUBSCRIBE", {**headers, "id": subscription}, b"") for subscription in subscriptions])
+                if subscriptions
+                else None
+            )
 
         if receipt is not None:
             self._wait_for(receipt)
-        if (slots or state.may_push) and not state.pushed and not wait_s:
+        if (subscriptions or state.may_push) and not state.pushed and not wait_s:
             # The caller does not wait, but a message may be about to be pushed. The server ends a listing only after it
-            # has filled the free slots, so a listing that matches no message waits for just that.
+            # has filled the free subscriptions, so a listing that matches no message waits for just that.
             state.may_push = False
             self._list(queue, {"selector": "JMSPriority < 0"})
 
@@ -291,7 +297,7 @@ class _Connection:
             received = state.pushed[:limit]
             state.pushed = state.pushed[limit:]
             for each in received:
-                state.slots[each.handle.slot].add(each.handle)
+                state.subscriptions[each.handle.subscription].add(each.handle)
             state.polled_until = time.monotonic()
         return () if self.error else received
 
@@ -300,10 +306,10 @@ class _Connection:
             with self._changed:
                 for handle in handles:
                     state = self._queues[handle.queue]
-                    state.slots[handle.slot].discard(handle)
+                    state.subscriptions[handle.subscription].discard(handle)
                     state.may_push = True
             if requeue:
-                receipt = self._close_slots({handle.slot for handle in handles})
+                receipt = self._unsubscribe({handle.subscription for handle in handles})
             else:
                 receipt = self._write(self._together([("ACK", {"id": handle.ack_id}, b"") for handle in handles]))
         self._wait_for(receipt)
@@ -311,7 +317,7 @@ class _Connection:
     def browse(self, queue: str) -> Sequence[bytes]:
         listed = self._list(queue, {})
         with self._changed:
-            own = {handle.message_id for claimed in self._queues[queue].slots.values() for handle in claimed}
+            own = {handle.message_id for claimed in self._queues[queue].subscriptions.values() for handle in claimed}
         return [frame.body or b"" for frame in listed if frame.headers["message-id"] not in own]
 
     def _list(self, queue: str, headers: Mapping[str, str]) -> list[Any]:
@@ -336,24 +342,24 @@ class _Connection:
             self._answered.discard(name)
             return self._browsed.pop(name)
 
-    def _close_slots(self, slots: set[str]) -> str:
+    def _unsubscribe(self, subscriptions: set[str]) -> str:
         """End subscriptions, which returns their messages. Call it with `_writing`. Return the id of the receipt."""
         with self._changed:
-            for slot in slots:
-                state = self._queues[self._slot_queues.pop(slot)]
-                del state.slots[slot]
-                state.pushed = [each for each in state.pushed if each.handle.slot != slot]
-        return self._write([("UNSUBSCRIBE", {"id": slot}, b"") for slot in slots])
+            for subscription in subscriptions:
+                state = self._queues[self._subscribed_queues.pop(subscription)]
+                del state.subscriptions[subscription]
+                state.pushed = [each for each in state.pushed if each.handle.subscription != subscription]
+        return self._write([("UNSUBSCRIBE", {"id": subscription}, b"") for subscription in subscriptions])
 
-    def _close_idle_slots(self) -> None:
+    def _unsubscribe_idle(self) -> None:
         while not self._ended.wait(self._idle_s / 2):
             with self._writing:
                 with self._changed:
                     idle = [
                         each for each in self._queues.values() if time.monotonic() > each.polled_until + self._idle_s
                     ]
-                    slots = {slot for state in idle for slot in state.free_slots()}
-                receipt = self._close_slots(slots) if slots else None
+                    subscriptions = {subscription for state in idle for subscription in state.free_subscriptions()}
+                receipt = self._unsubscribe(subscriptions) if subscriptions else None
             if receipt is not None:
                 with suppress(*STORE_ERRORS):  # the next call reports it
                     self._wait_for(receipt)

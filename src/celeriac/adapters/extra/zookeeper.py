@@ -4,8 +4,8 @@ A ready message is the znode ``ROOT/QUEUE/entry-RANK-SEQUENCE``, as in Celery. C
 delayed and claimed messages are kept below ``ROOT/celeriac-hidden/QUEUE``. Every move between the two is one
 transaction. A claimed message has the child ``lease``, so that a renewal does not write the message again.
 
-The *rank* is 9 minus the priority level, so names sort in the order of delivery. A *folder* is a znode whose children
-are messages. The *handle* of a claimed message is the path of its hidden znode.
+``RANK`` is 9 minus the priority level, so names sort in the order of delivery. A *folder* is a znode whose children are
+messages. The handle of a claimed message is the path of its hidden znode.
 """
 
 from __future__ import annotations

@@ -1,12 +1,8 @@
 """The administration of a `SimpleBroker`, through the same hooks that deliver its messages.
 
-The *system* is the queueing service, such as SQS, and the *hooks* are the methods that its adapter implements. A queue
-of the app consists of one or more queues of the system, its *sources*: with ``priority_queues``, these are
-``NAME.high``, ``NAME`` and ``NAME.low``.
-
-Messages that did not succeed are kept in two places. *Failures* are in the state store, if there is a suitable one.
-*Letters* are messages in two queues of the system: dead letters in `DEAD_QUEUE`, and those that wait for a worker that
-knows their task in `PARKED_QUEUE`.
+Messages that did not succeed are kept in two ways. Failures are in the state store, if there is a suitable one. Letters
+are messages in two queues of the system: dead letters in `DEAD_QUEUE`, and those that wait for a worker that knows
+their task in `PARKED_QUEUE`.
 """
 # ruff: noqa: SLF001 - this class is part of SimpleBroker and calls its hooks
 

@@ -1,16 +1,12 @@
 """A complete broker from the few operations in `celeriac.adapters.simple.queues`.
 
-The *system* is the queueing service, such as SQS, and the *hooks* are the operations that its adapter implements. A
-*source* is a queue of the system. It has the name of the app's queue, except that ``priority_queues`` adds two more.
-
 Messages are Celery's JSON envelopes, with one more field that holds the due time and the counters of attempts and
-crashes. A message is therefore released by replacing it with an updated copy. A message that is received before its
+crashes. A message is therefore requeued by replacing it with an updated copy. A message that is received before its
 time, because its delay is longer than the system allows, is replaced in the same way. Dead letters are messages in two
 more queues.
 
-A message reaches the worker in two stages. It is *received* when this process claims it from the system, and
-*delivered* when `take` returns it. In between it is *undelivered*, usually because it is not due and the system cannot
-delay it. An undelivered message that is held for too long is *handed back* to its queue.
+A received message waits in this process until it is due and the worker takes it. If it stays undelivered for too long,
+it is requeued (`_is_overdue`).
 
 If a consumer dies, the system hands out the same stored message again, with unchanged counters. Each earlier time that
 the message was received is then a *lost delivery*. That counts as a crash only if the task was running, which is a

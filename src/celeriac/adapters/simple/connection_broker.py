@@ -1,9 +1,8 @@
 """The base class of brokers that hold messages for as long as one connection lasts.
 
-Such a server has no timed leases: it requeues the claimed messages of a connection when that ends. The *handle* by
-which the methods below identify a claimed message is therefore a pair of the connection and the connection's own
-handle. The claim is lost once that connection, ``handle[0]``, has an `error`. `_renew` and `_ack` return the handles
-that are lost.
+Such a server has no timed leases: it requeues the claimed messages of a connection when that ends. The handle of a
+claimed message is therefore a pair of the connection and the connection's own handle. The claim is lost once that
+connection, ``handle[0]``, has an `error`. `_renew` and `_ack` return the handles that are lost.
 """
 
 from __future__ import annotations

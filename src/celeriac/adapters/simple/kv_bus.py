@@ -3,8 +3,8 @@
 Messages are appended to a numbered log, whose counter subscribers poll. Remote control has a log of its own, so that
 workers need not read events. A subscriber that falls far behind misses messages.
 
-The counter of a log is its *head*, the highest number that a publisher has taken. The message with the number n is
-stored under the key n modulo `_SLOTS`, which is called its *slot*.
+The counter of a log, at its head, is the highest number that a publisher has taken. The message with the number n is
+stored under the key n modulo `_SLOTS`, its *log slot*.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The choice of a server, shared by all connections of a process to one cluster.
 
-A server that is cut off from the majority of the cluster
-still accepts connections, but cannot confirm a message for a quorum queue. A *probe* detects that by publishing such a
-message (`probe.py`). To *leave* a server is to fail all connections to it, so that they reconnect to another one.
+A server that is cut off from the majority of the cluster still accepts connections, but cannot confirm a message for a
+quorum queue. A probe detects that by publishing such a message (`probe.py`). This module then leaves the server: it
+fails all connections to it, so that they reconnect to another one.
 
 There is one rule: a server is left if it fails a probe, another server then passes a probe, and the first server fails
 again. The rule is this strict because closing a connection requeues its deliveries. A leader election or an overload

@@ -3,17 +3,12 @@
 `AmqpConnection` is the base class of `SharedAmqpConnection` (`shared.py`), which adds connecting, opening channels and
 waiting for replies, and which calls many of the private methods here.
 
-All threads of a process share the connection, and two roles have to be told apart:
+All threads of a process share the connection. The reading thread passes each event to the opener of its channel. It
+also wakes the *watchers*, the threads that wait for any event at all. The socket changes on reconnection and may be
+read by any thread, so a dedicated reader waits on a separate, stable descriptor (`ConnectionWakeup`).
 
-- The *reading thread* is whichever thread reads the socket at the moment. Any thread that waits for a reply may take
-  this role, but only one at a time (`ReadCoordinator`). It passes each event to the *owner* of its channel, which is
-  the code that opened the channel. It also wakes the *watchers*, the threads that wait for any event at all.
-- The *reader*, as in `has_reader` and `_reader_thread`, is a fixed thread that waits for input in an event loop, as
-  that of a worker's node does. The socket changes on reconnection and may be read by other threads, so the reader waits
-  on a separate, stable descriptor (`ConnectionWakeup`).
-
-A connection ends in two steps. Any thread may *fail* it, which records the error and shuts the socket down. The reading
-thread then *tears it down*, which closes the socket and ends the channels.
+A connection ends in two stages. Any thread may *fail* it, which records the error and shuts the socket down. The
+reading thread then *tears it down*, which closes the socket and ends the channels.
 """
 
 from __future__ import annotations
@@ -50,7 +45,7 @@ class ConnectionWakeup:
         self._poller.register(self._pipe.fileno(), READABLE)
         self._is_set = False
         self._lock = threading.RLock()
-        """Keeps the flag and the pipe in sync. A byte without the flag would never be read, and the waiter would spin."""
+        """Keeps the flag and the pipe in sync. A byte without the flag would never be read, so a waiter would spin."""
 
     def __del__(self) -> None:
         self.close()

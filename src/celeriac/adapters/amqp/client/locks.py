@@ -23,15 +23,15 @@ def new_connection_lock(peer: Callable[[], str]) -> ConnectionLock:
 
 
 class ReadCoordinator:
-    """Leader/follower election among the threads that wait on a connection.
+    """The choice of the reading thread among the threads that wait on a connection.
 
-    Only one thread at a time may read the socket. A waiting thread becomes this *leader* if there is none, and reads
-    the replies of all threads. The other waiting threads are *followers*, and sleep. When the leader's own reply has
-    arrived, it wakes a follower to take over.
+    Only one thread at a time may read the socket. A waiting thread takes the lead if no other has it, and reads the
+    replies of all threads. The other waiting threads are *followers*, and sleep. When its own reply has arrived, the
+    reading thread wakes a follower to take over.
 
     Args:
-        read: Reads and dispatches input, given the longest time to wait in seconds. Only the leader calls it, so only
-            the leader receives its exceptions.
+        read: Reads and dispatches input, given the longest time to wait in seconds. Only the reading thread calls it,
+            and receives its exceptions.
         writing: The connection's write lock.
     """
 
@@ -43,7 +43,7 @@ class ReadCoordinator:
         self.thread_id = 0
         """The id of the reading thread, or 0."""
         self._followers: list[PendingReply] = []
-        """The awaited reply of each sleeping thread that is willing to become the leader."""
+        """The awaited reply of each sleeping thread that is willing to take the lead."""
         self._watchers: list[PendingReply] = []
         """One entry for each thread in `watch`, which waits for any event instead of a particular reply."""
 

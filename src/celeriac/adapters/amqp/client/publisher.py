@@ -1,9 +1,10 @@
 """Publishing with publisher confirms, so that the caller learns the outcome of each message.
 
-The server numbers the messages of a channel from 1, and confirms each by that number, its *tag*. A negative confirm, or
-*nack*, means that a queue has refused the message. A message that reaches no queue is *returned* to the publisher, and
-then confirmed. The *window* is the number of messages of one call that may be unconfirmed at a time. A long call writes
-at most half a window at once, and goes on as soon as no more than half a window is unconfirmed.
+The server numbers the messages of a channel from 1, and confirms each by that number, its *confirm tag*. A negative
+confirm, or *nack*, means that a queue has refused the message. A message that reaches no queue is *returned* to the
+publisher, and then confirmed. The *confirm window* is the number of messages of one call that may be unconfirmed at a
+time. A long call writes at most half a window at once, and goes on as soon as no more than half a window is
+unconfirmed.
 
 Objects that use the same server share a publisher through a process-wide registry. A broker registers its publisher, whose
 connection it keeps alive, so that the result backend needs no connection of its own for sending.

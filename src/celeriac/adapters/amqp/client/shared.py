@@ -3,9 +3,8 @@
 A thread that waits for a reply reads the socket, unless another thread already does, and dispatches events for all
 channels (the leader/follower pattern). No reader thread is needed, and a reply costs no thread switch.
 
-A program may still dedicate a thread to reading, as a worker's node does. That thread, the *reader*, waits on `fileno`
-in its event loop and calls `poll_events`. The base class in `connection.py` has the reading, the writing and the
-attributes that they need.
+A program may still have a dedicated reader, which waits on `fileno` in its event loop and calls `poll_events`. The base
+class in `connection.py` has the reading, the writing and the attributes that they need.
 """
 
 from __future__ import annotations

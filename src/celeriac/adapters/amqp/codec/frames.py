@@ -1,12 +1,11 @@
 """An incremental frame parser that turns the bytes received from a server into batches of events.
 
-A *method*, which is an AMQP request or reply, is one frame. A message is several frames on one channel: a method frame
-such as basic.deliver, a *content header* with the size of the body and the properties, and any number of body frames.
-Frames of other channels may come in between, so the parser assembles one message for each channel.
+A message is several frames on one channel: a method frame such as basic.deliver, a content header, and any number of
+body frames. Frames of other channels may come in between, so the parser assembles one message for each channel.
 
 Deliveries have a fast path. All deliveries to one consumer with the same exchange and routing key have the same
-*source*, and their method frames differ only in the delivery tag and the redelivered flag. The parser caches the
-constant bytes of each source (`_Source`), and then takes a whole message with a few comparisons.
+*delivery source*, and their method frames differ only in the delivery tag and the redelivered flag. The parser caches
+the constant bytes of each source (`_Source`), and then takes a whole message with a few comparisons.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Encoding and decoding of the message properties in a content header.
 
-A *content header* is the frame that precedes the body of a message. Its payload has the class id, an unused weight, the
-size of the body, 16 flags that say which properties are present, and then the values of those properties.
-`decode_properties` takes that whole payload, whereas `encode_properties` returns only the flags and the values.
+The payload of a content header has the class id, an unused weight, the size of the body, 16 flags that say which
+properties are present, and then the values of those properties. `decode_properties` takes that whole payload, whereas
+`encode_properties` returns only the flags and the values.
 """
 
 from __future__ import annotations

@@ -1,17 +1,8 @@
 """Dispatch of incoming deliveries: each is recorded, classified and routed to the ready queue or elsewhere.
 
-RabbitMQ cannot change a message that it has delivered. To record something about one, a worker publishes a *copy* and
-acknowledges the original. The terms of this module follow from that:
-
-- The *marks* (`DeliveryMarks`) are what a copy records: its attempts and crashes, whether its task was running, and its
-  copy id.
-- To *relay* a delivery is to replace it with a copy in a *hold queue*, which only one node consumes: its *owner*. If
-  the owner dies, the server forwards the copy to the task queue (`relay.py`). On its way, the copy may pass a *front
-  queue*, from which busy nodes *fetch* it, so that it need not wait behind a backlog (`front_queues.py`).
-- A crash may leave both a message and its copy. To *claim* a delivery means here to record in the state store that this
-  copy was taken. A copy is *superseded* if another one that is at least as new was taken.
-- The *table* (`UnackedTable`) has all unacknowledged deliveries of this process. A *feed* (`QueueFeed`) is the state of
-  its consumption from one queue.
+RabbitMQ cannot change a delivered message, so what arrives may be a copy, whose delivery marks tell its past. If the
+owner of a hold queue dies, the server forwards the copies there to the task queue (`relay.py`). On its way, a copy may
+pass a front queue, from which busy nodes fetch it (`front_queues.py`).
 
 The states of a delivery in a worker node are in capitals. The arrows to the right margin remove it from the table::
 
@@ -23,31 +14,31 @@ The states of a delivery in a worker node are in capitals. The arrows to the rig
        |<------------- due -------------+
        |
        +-- due later, or needs a ----> PENDING --+-- a duplicate -----> acknowledged
-       |   claim or an owner check      |        +-- due later -------> moved to a delay queue
+       |   dedup or an owner check      |        +-- due later -------> moved to a delay queue
        |<----------- checked -----------+
        |
        v
      READY ----------------------------------------- not taken -------> returned to the server
        |  ^
-  take |  | released without a delay or a crash
+  take |  | requeued without a delay or a crash
        v  |
     HANDED OUT ------------------------------------- other verdicts --> settled
 
 KEPT and PENDING are the dispatcher's `_kept_deliveries` and `pending_work`. READY is
 `QueueFeed.ready`. The diagram omits these transitions:
 
-- If the server refuses the copy that would delay a delivery or record its release, the delivery becomes KEPT.
+- If the server refuses the copy that would delay a delivery or record its requeue, the delivery becomes KEPT.
 - A relay replaces a delivery with its copy from the hold queue, in the same state.
 - A closed channel removes its deliveries in every state, and the server requeues them.
 
 Three cases need special handling: the message was already settled but the acknowledgement was lost with a connection;
 it is not due yet; or a process may have died while holding it. A death shows in one of two ways. A message that was
 relayed to a hold queue comes back with marks that record whether it was running, which counts as a crash. Any other
-message comes back `redelivered` with no record of whether it ran. Such a message is a *suspect*: its start is
+message comes back `redelivered` with no record of whether it ran. Such a message is maybe started: its start is
 recorded (by a copy in the hold queue, marked as running) before its task runs, so that another death is counted.
 
 Every discarded message is logged. Besides a superseded copy (`celeriac.adapters.amqp.dedupe`) and a message that was
-already settled, that may be an *orphan*: a relayed copy whose original has left the table (`is_orphan_needless`).
+already settled, that may be an orphan (`is_orphan_needless`).
 
 The decisions are pure functions. `DeliveryDispatcher` applies them under the table's lock and never blocks. Work that needs
 the server, such as publishing a copy or checking an owner, is left in `pending_work` for a thread that may block.

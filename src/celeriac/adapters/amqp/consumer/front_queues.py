@@ -1,12 +1,10 @@
 """Front queues, which let interrupted tasks bypass a backlog.
 
 A task that a crash has interrupted returns as a newly published copy of its message. A copy can only be appended to a
-queue, whose end may be hours away. Each task queue therefore has a small second queue, its *front queue*. The copy goes
-there first, and stays for two seconds before the server forwards it to the task queue. Nodes that are working through a
-backlog poll the front queue and run its messages first. Polling is optional: idle nodes and Celery's workers receive
-the message from the task queue.
-
-A *feed* (`QueueFeed`) is the state of this process's consumption from one queue.
+queue, whose end may be hours away. Each task queue therefore has a front queue. The copy goes there first, and stays
+for two seconds before the server forwards it to the task queue. Nodes that are working through a backlog poll the front
+queue and run its messages first. Polling is optional: idle nodes and Celery's workers receive the message from the task
+queue.
 """
 
 from __future__ import annotations

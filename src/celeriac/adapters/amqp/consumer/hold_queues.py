@@ -1,14 +1,13 @@
 """A node's hold queues: one for each task queue from which it has held a delivery for a long time.
 
-RabbitMQ limits how long a consumer may hold a delivery. A node therefore replaces an old delivery with a copy in a
-*hold queue*, which only this node consumes (`celeriac.adapters.amqp.consumer.relay`).
+RabbitMQ limits how long a consumer may hold a delivery. A node therefore relays an old delivery to a hold queue
+(`celeriac.adapters.amqp.consumer.relay`).
 
 Hold queues are durable, so they survive a server restart. They have a short time to live, after which the server
 forwards their messages to the task queue, so a dead node's work is available again within that time. If the time is
-long enough, the last two seconds are spent in the *front queue*, from which busy nodes fetch a message ahead of their
-backlog (`celeriac.adapters.amqp.consumer.front_queues`).
+long enough, the last two seconds are spent in the front queue (`celeriac.adapters.amqp.consumer.front_queues`).
 
-A *feed* (`QueueFeed`) is the state of this process's consumption from one queue. In the feed of a hold queue, `source`
+In the feed of a hold queue, `source`
 is the name of that hold queue.
 """
 

@@ -1,17 +1,16 @@
 """Protection of the queues without a consumer from the policy ``expires``, which deletes them with their messages.
 
-The policy deletes a queue that has not been used for some time, so a worker uses these queues at intervals, in a
-*round*. To *use* a classic queue, it is enough to ask for its message count. A quorum queue counts as used only when a
-message is requested from it. That message then has to go back. It is either returned, or the queue is *rotated*: the
-message is replaced by a copy at the end, because each return counts towards the queue's delivery limit.
+The policy deletes a queue that has not been used for some time, so a worker uses these queues at intervals. To *use* a
+classic queue, it is enough to ask for its message count. A quorum queue counts as used only when a message is requested
+from it. That message then has to go back. It is either returned, or it is replaced by a copy at the end, because each
+return counts towards the queue's delivery limit.
 
 That has a cost, and AMQP does not show whether there is such a policy, or what its time is. Workers therefore share a
 queue that nobody uses, the *sentinel*. Its age is a time for which an unused queue is known to survive. Half of that
 age is the *safe time*, within which each of the other queues is used again.
 
 Most of these queues exist only once they have been needed, and the server logs each request for a missing queue as an
-error. A worker therefore uses only those that it finds in the *catalog*, a record on the server of the queues that
-Celeriac has created (`celeriac.adapters.amqp.catalog`).
+error. A worker therefore uses only those that it finds in the queue catalog (`celeriac.adapters.amqp.catalog`).
 """
 
 from __future__ import annotations

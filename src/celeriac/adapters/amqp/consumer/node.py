@@ -4,17 +4,8 @@ A maintenance thread handles heartbeats, requeueing, relays and reconnecting. It
 thread does not have to. The two threads share only the table's lock, which neither holds while waiting. The node leaves
 work for the maintenance thread (`DeliveryDispatcher.pending_work`, surplus deliveries) and wakes it.
 
-The terms of this module:
-
-- A *feed* (`QueueFeed`) is the state of the consumption from one queue. The *table* has all unacknowledged deliveries.
-- The *window* of a consumer is its prefetch limit: the server pushes messages until that many are unacknowledged. To
-  *narrow* a queue is to cancel its consumers and return the deliveries that the node has not taken.
-- To *relay* a delivery is to replace it with a copy in a *hold queue*, which only this node consumes (`relay.py`). That
-  keeps the server from timing the delivery out. The copy can also be *marked* as running, so that the next node counts
-  a crash if this one dies.
-- A *suspect* is a redelivered message whose task may have been running in a node that died. It is marked before it
-  starts. A *front queue* offers such interrupted tasks to busy nodes ahead of their backlog (`front_queues.py`).
-- A queue with a *single active consumer* delivers to one consumer only. Its other consumers are *standbys*.
+The node relays old deliveries, so that the server does not time them out. It also relays a maybe-started delivery
+before its task starts, marked as running, so that the next node counts a crash if this one dies.
 """
 
 from __future__ import annotations

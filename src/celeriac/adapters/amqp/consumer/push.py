@@ -1,9 +1,8 @@
 """The consumers of task queues, to which the server pushes messages.
 
-The server pushes messages to a consumer until its *window*, the prefetch limit, is full of unacknowledged deliveries.
-The window of a consumer cannot change. To *widen* the window of a queue, this module therefore adds another consumer,
-and to *narrow* it, it cancels all of them. A *feed* (`QueueFeed`) has the consumers of one queue, and its *ready*
-deliveries, which the next `take` can return. The *demand* is the number of deliveries that the node asks for.
+The server pushes messages to a consumer until its prefetch window is full, and the window of a consumer cannot change.
+To follow the number of deliveries that the node asks for, this module therefore widens the window of a queue with
+another consumer, and narrows it by cancelling all of them.
 
 Each queue has its own channel, so a refused consumer, which closes its channel, does not affect other queues.
 A consumer is never replaced by one with another window. A quorum queue does not requeue what a cancelled consumer held

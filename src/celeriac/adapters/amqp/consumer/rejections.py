@@ -1,11 +1,11 @@
-"""Rejected messages, for the dead-letter exchange that the owner of a queue has set up.
+"""Rejected messages, for the dead-letter exchange that the user has set up for a queue.
 
 A task can reject its message. If the queue has a dead-letter exchange, from a queue argument or from a policy on the
 server, the server then forwards the message to that exchange. But it does so only for a delivery from the task queue
-itself. The node may instead hold a copy from one of Celeriac's own queues: a hold queue, which keeps the messages of
-long tasks, or a front queue, which interrupted tasks pass. The node publishes such a message as the server would.
+itself. The node may instead hold a copy from one of Celeriac's own queues, a hold queue or a front queue. The node
+publishes such a message as the server would.
 
-This is separate from Celeriac's own *dead letters*, which are kept in the queue ``<queue>.dead``.
+This is separate from Celeriac's own dead letters, which are kept in the queue ``<queue>.dead``.
 """
 
 from __future__ import annotations

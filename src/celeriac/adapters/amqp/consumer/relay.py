@@ -3,15 +3,13 @@
 RabbitMQ closes the channel of a consumer that holds a delivery for too long, and it does not count how often a consumer
 died with one. A relay solves both: a copy goes to a durable queue that only this node consumes, and the original is
 acknowledged once the copy arrives. The hold queue has a short time to live and forwards expired messages to the task
-queue. A dead node's work is therefore available again within that time. Each copy has *marks*, which record whether its
-task was running, so that the next node can count the crash. That node first checks that the hold queue's *owner*, the
-node that consumed it, is really dead and has not only lost its connection.
+queue. A dead node's work is therefore available again within that time. The delivery marks of each copy record whether
+its task was running, so that the next node can count the crash. That node first checks that the hold queue's owner is
+really dead and has not only lost its connection.
 
 A crash between the copy and the acknowledgement leaves both messages in the broker. A delivery that may be such a
-duplicate is therefore *claimed* before it runs: the state store records which copy of the message was taken last. That
-copy *supersedes* the others of the same or an earlier *generation* (the number of times that the message was copied),
-which are discarded (`celeriac.adapters.amqp.dedupe`). In this module, "claim" always has that meaning. `HoldRelay` also
-makes these claims for the dispatcher, along with its other pending work that needs a server.
+duplicate is therefore deduplicated before it runs (`celeriac.adapters.amqp.dedupe`). `HoldRelay` does that for the
+dispatcher, along with its other pending work that needs a server.
 """
 
 from __future__ import annotations
@@ -401,8 +399,7 @@ class HoldRelay:
 
         A copy that has arrived nevertheless has already replaced its original, which is now acknowledged. For any
         other, the original stays valid. If the server may have stored such a copy (`is_maybe_there`), it becomes an
-        *orphan*: a copy that may still arrive although no delivery waits for it. `is_orphan_needless` then decides
-        whether it is discarded.
+        orphan. `is_orphan_needless` then decides whether it is discarded.
         """
         table = self._table
         for name in sent:

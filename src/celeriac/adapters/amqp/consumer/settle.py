@@ -6,9 +6,8 @@ something must be recorded: an interrupted run, a delay, or a dead letter. The c
 backlog (`celeriac.adapters.amqp.consumer.front_queues`). A message that its task has rejected is rejected on the server
 too (`celeriac.adapters.amqp.consumer.rejections`).
 
-To *move* a delivery is to publish such a copy and acknowledge the original. Separately, a node *relays* the deliveries
-that it holds for long: it copies them to a *hold queue* that only it consumes. A copy that is *in flight* is such a
-copy that has not arrived yet. The *table* (`UnackedTable`) has all unacknowledged deliveries of this process.
+The original is acknowledged once the server has confirmed such a copy. A delivery whose relayed copy is in flight is
+settled after a short wait for that copy, which would otherwise be delivered again.
 """
 
 from __future__ import annotations

@@ -4,17 +4,9 @@ A receipt is valid while its delivery is in the table. A delivery is removed whe
 closes and the server requeues it. Each channel's delivery tags are tracked, so that deliveries are acknowledged in as
 few frames as possible.
 
-The fields of these classes record the state of mechanisms that other modules implement:
-
-- RabbitMQ cannot change a delivered message, so a worker records something about one by publishing a *copy* and
-  acknowledging the original. What the copy records are its *marks* (`DeliveryMarks`), which include its *copy id*.
-- To *relay* a delivery is to replace it with a copy in a *hold queue*, which only this node consumes (`relay.py`). The
-  copy is *in flight* until it arrives here. It then takes the place of the original in the same `UnackedDelivery`.
-- A *front queue* offers interrupted tasks to busy nodes ahead of their backlog (`front_queues.py`).
-- A *suspect* is a redelivered message whose task may have been running in a node that died.
-- A crash may leave both a message and its copy. To *claim* a delivery means here to record in the state store that this
-  copy was taken. The claim *supersedes* the other copies that are not newer, which are then discarded
-  (`celeriac.adapters.amqp.dedupe`).
+The fields of these classes also record the state of mechanisms that other modules implement: relays (`relay.py`), front
+queues (`front_queues.py`) and deduplication (`celeriac.adapters.amqp.dedupe`). When a relayed copy arrives, it replaces
+the original in the same `UnackedDelivery`.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@ A node that has room for a task and has found none does not poll. It has to call
 when one of its queues needs a new consumer. Each cause of that reaches it in one of three ways:
 
 - Input from the server makes the descriptor readable, whichever thread reads it: a delivery, a cancelled consumer (the
-  queue was deleted, or has moved to another node), and the end of a channel or of the connection.
+  queue was deleted, or has moved to another server), and the end of a channel or of the connection.
 - Another thread that changes something without such input calls `SharedAmqpConnection.notify`. It does so when it has
-  finished checking a delivery (for being a duplicate, for example), has begun to *keep* one in the process until it is
+  finished checking a delivery (for being a duplicate, for example), has begun to keep one in the process until it is
   due, has reconnected, has found a queue resumed, or has removed the consumers of a queue.
 - Before each wait, the node asks for the times that are known (`AmqpWakeups.next_due_at` and `AmqpWakeups.idle_s`): a
   kept delivery becomes due, or a consumer that the server refused may be tried again. This also finds what the node's

@@ -1,8 +1,8 @@
 """Conversion between broadcast messages (see `celeriac._core.wire.broadcast`) and Celery's AMQP form of them.
 
-The bus carries remote control and events as bytes. Usually those bytes are an *envelope*: one JSON object with the body
-in base64, the content type, the headers and the properties. On RabbitMQ, Celery sends these parts in the fields of an
-AMQP message instead, so an envelope is taken apart for sending, and put together again on arrival.
+The bus carries remote control and events as bytes. Usually those bytes are an envelope, with the body in base64, the
+content type, the headers and the properties. On RabbitMQ, Celery sends these parts in the fields of an AMQP message
+instead, so an envelope is taken apart for sending, and put together again on arrival.
 """
 
 from __future__ import annotations

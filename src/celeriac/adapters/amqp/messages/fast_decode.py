@@ -1,14 +1,14 @@
 """The fast path for decoding AMQP task messages, which reads in full only the first message of each shape.
 
-A content header consists of *values*, which vary between messages, and the constant bytes between them. The values are
-the ids, the task's name, the arguments, the sender, the custom headers and the like. Messages with the same constants
-have one *shape*. If their values also have the same lengths, they have one *layout*, and one call cuts all values out.
+A content header consists of values that vary between messages, and the constant bytes between them. The values are the
+ids, the task's name, the arguments, the sender, the custom headers and the like. Messages with the same constants have
+one *header shape*. If their values also have the same lengths, they have one *header layout*, and one call cuts all
+values out.
 
 Any other message yields None and is left to the general decoder in `celeriac.adapters.amqp.messages.tasks`.
 
-A *content header* is the frame with the properties of a message, including its table of headers. The decoder tries the
-known layouts first. If none fits, it walks a tree of the known shapes, matching one constant and skipping one value at
-a time. If that fails too, it may *learn* the shape, by decoding this message in full.
+The decoder tries the known layouts first. If none fits, it walks a tree of the known shapes, matching one constant and
+skipping one value at a time. If that fails too, it may learn the shape, by decoding this message in full.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
 """The fast path for encoding AMQP task messages with the usual header order (see `celeriac.adapters.amqp.messages.segments`).
 
 A `Message` has its headers as JSON, and AMQP needs them as a field table. Usually only four of them differ from one
-message to the next: `id`, `root_id`, `argsrepr` and `kwargsrepr`. The runs of headers before, between and after those
-are *segments*. This module finds the four values in the JSON text without parsing it, and takes the converted segments
-from caches.
+message to the next: `id`, `root_id`, `argsrepr` and `kwargsrepr`. This module finds the four values in the JSON text
+without parsing it, and takes the converted segments around them from caches.
 
 Any other message yields None and is left to the general encoder in `celeriac.adapters.amqp.messages.tasks`.
 """

@@ -1,9 +1,9 @@
 """Cached conversion of runs of headers from JSON to field table encoding.
 
 Four headers of a task message vary from message to message: `id`, `root_id`, `argsrepr` and `kwargsrepr`. The runs of
-headers before, between and after them are called segments. A segment must parse as a whole sequence of headers and may
-contain only the names allowed at its position. No name can therefore occur twice, and joining the converted segments
-with the four values gives the same result as converting all headers at once.
+headers before, between and after them are the *header segments*. A segment must parse as a whole sequence of headers
+and may contain only the names allowed at its position. No name can therefore occur twice, and joining the converted
+segments with the four values gives the same result as converting all headers at once.
 
 These headers, which are one line of JSON, have a segment at each of the five positions::
 

@@ -4,9 +4,8 @@ Celery and Celeriac read each other's messages: the headers go into the header t
 of a `Message` that neither the table nor the properties can express are preserved in the header `x-celeriac`.
 
 The code calls the content of that header the *extra* (`_Extra`). A receiver trusts it only if the property `app_id`
-announces it, because Celery copies unknown headers to a retry, where they are stale. The *marks* in `app_id` are
-Celeriac's record of the message's past: its attempts and crashes, and the id of this copy. *Deaths* are the entries of
-the header `x-death`, in which the server records each time that it has dead-lettered the message.
+announces it, because Celery copies unknown headers to a retry, where they are stale. *Deaths* are the entries of the
+header `x-death`, in which the server records each time that it has dead-lettered the message.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The ``rpc://`` result backend, which sends each result over RabbitMQ to the process that sent the task.
 
-A process has one result queue per server address, shared by all its backend objects.
-A *reply* is the message that carries a result to that queue. The process receives replies through its *mailbox*
-(`ResultMailbox`), which passes them to the waiting threads. The mailbox's *listener* (`listener.py`) consumes the
-queue. It caches the received results, because the server deletes them once they are acknowledged.
+A process has one result queue per server address, shared by all its backend objects. A *reply* is the message that
+carries a result to that queue. The process receives replies through its `ResultMailbox`, which passes them to the
+waiting threads. Its listener (`listener.py`) consumes the queue. It caches the received results, because the server
+deletes them once they are acknowledged.
 """
 
 from __future__ import annotations

@@ -5,13 +5,13 @@ in it until a caller waits; from then on the server pushes them into a bounded c
 queue outlives the connection. Results in flight during a connection loss are unacknowledged and are redelivered, and
 duplicates are harmless.
 
-To learn whether everything in the queue has arrived, the listener sends a *fence*: an empty message to its own queue,
-which arrives after all earlier ones. A fence also proves that the server and the queue still exist.
+To learn whether everything in the queue has arrived, the listener sends a fence. A fence also proves that the server
+and the queue still exist.
 
-The listener has no thread. Its owner, a `ResultMailbox` (`celeriac.adapters.base.listener`), calls it on the threads
-that wait for results: first `connect` and `attach`, and then `read_available` whenever `fileno` is readable, and
-`run_timers` at the time that it last returned. `subscribe` numbers the requests of those threads. A thread that must
-see all existing results waits until `answered` has reached its number.
+The listener has no thread. A `ResultMailbox` (`celeriac.adapters.base.listener`) calls it on the threads that wait for
+results: first `connect` and `attach`, and then `read_available` whenever `fileno` is readable, and `run_timers` at the
+time that it last returned. `subscribe` numbers the requests of those threads. A thread that must see all existing
+results waits until `answered` has reached its number.
 """
 
 from __future__ import annotations

@@ -66,11 +66,7 @@ def _properties_before_id(content_type: str, encoding: str, compression: str, pe
 
 
 def fence(number: int) -> bytes:
-    """Return the properties of the fence with this number.
-
-    A *fence* is an empty message that a process sends to its own reply queue. It arrives after all earlier messages, so
-    its arrival shows that the process has received every result that was in the queue.
-    """
+    """Return the properties of the fence with this number."""
     return encode_properties(Properties(delivery_mode=_TRANSIENT, message_id=str(number), type=_FENCE))
 
 

@@ -7,9 +7,9 @@ of key names therefore shows the state of a queue, and a renewal does not copy t
 ``NAME`` is the `Entry.name`, which includes the priority, the due time and the number of deliveries. Each claim appends
 a random token to it, so that the keys of a claim differ from those of any later claim of the same message.
 
-Keys are changed in transactions, to which the client passes *groups* of operations that each succeed or fail as a
-whole. A *large* message, above `TRANSACTION_VALUE_BYTES_MAX`, does not fit into a transaction, and is stored by a
-request of its own.
+Keys are changed in transactions, to which the client passes groups of operations that each succeed or fail as a whole.
+A *large* message, above `TRANSACTION_VALUE_BYTES_MAX`, does not fit into a transaction, and is stored by a request of
+its own.
 """
 
 from __future__ import annotations

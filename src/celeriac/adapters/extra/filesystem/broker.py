@@ -4,7 +4,7 @@ A waiting message is the file ``TIME_ID.QUEUE.msg``, as in Celery. Celeriac appe
 number of deliveries to ``ID``. A consumer claims a file by renaming it into the folder ``.celeriac-claimed``. The lease
 ends at the time in the new name, or at the file's modification time if that is later.
 
-The name of the claimed file is the *handle* of the claim. It has the form ``UNTIL~TOKEN~NAME``: the end of the first
+The name of the claimed file is the handle of the claim. It has the form ``UNTIL~TOKEN~NAME``: the end of the first
 lease in POSIX milliseconds, a random token, and the name under which the file returns to its queue. A renewal sets the
 modification time, so the handle stays the same.
 """

@@ -2,14 +2,12 @@
 
 As in Celery, a queue is a topic, a record's value is the JSON envelope, and workers join ``QUEUE-consumer-group``.
 
-Kafka does not acknowledge single records. It assigns each partition to one *member* of the group, which *commits* an
-offset. Celeriac also lists the unfinished records in the metadata of each commit, so a commit has the whole *progress*
-of its partition (`celeriac.adapters.extra.kafka.progress`). This process has one `Member` for each topic that it
-consumes. A member that holds records of a partition that it no longer owns lists them in a *report*.
+Kafka does not acknowledge single records, so the owner of a partition commits its progress instead
+(`celeriac.adapters.extra.kafka.progress`). This process has one `Member` for each topic that it consumes.
 
-A *countdown* is a message that is not due yet. A long one is moved to the queue's *delay topic*, whose name ends with
-`DELAYED_SUFFIX` (`celeriac.adapters.extra.kafka.delays`). The methods below treat that topic as a further queue, with
-the same suffix. Dead letters and parked messages, together called *letters*, are in two more topics.
+A long countdown is moved to the queue's delay topic, whose name ends with `DELAYED_SUFFIX`
+(`celeriac.adapters.extra.kafka.delays`). The methods below treat that topic as a further queue, with the same suffix.
+Dead letters and parked messages are in two more topics.
 """
 
 from __future__ import annotations
@@ -513,7 +511,7 @@ class KafkaBroker(SimpleBroker):
         reports = {claimant: cluster.reports(topic, claimant, bounds) for claimant in claimants}
         has_members = bool(claimants) and cluster.has_members(topic)
 
-        # A record has *returned* if it is unfinished and its claim has ended. While the group has members, all
+        # A record has returned if it is unfinished and its claim has ended. While the group has members, all
         # unfinished records count as claimed. Without members, the lease in the claimant's report decides.
         claimed: dict[int, list[int]] = {number: [] for number in bounds}
         returned: dict[int, list[int]] = {number: [] for number in bounds}

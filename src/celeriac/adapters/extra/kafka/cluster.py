@@ -1,12 +1,10 @@
 """The requests to a Kafka cluster that need no membership of a group: topics, sending, offsets and browsing.
 
-A *commit* is the offset that a consumer group has stored for a partition, together with a short text of metadata.
-Celeriac keeps its shared state in that metadata (`celeriac.adapters.extra.kafka.progress`), in several groups for each
-topic:
+Celeriac keeps its shared state in the metadata of offset commits (`celeriac.adapters.extra.kafka.progress`), in several
+groups for each topic:
 
-- ``GROUP``, which the workers join, has the *progress* of each partition: which of its records are unfinished.
-- ``GROUP.CLAIMANT`` has the *reports* of the member with the id ``CLAIMANT``. They list the records that it has claimed
-  or finished in partitions that it no longer owns.
+- ``GROUP``, which the workers join, has the progress of each partition.
+- ``GROUP.CLAIMANT`` has the reports of the member with the id ``CLAIMANT``.
 - ``GROUP.demand`` has the last *announcement* by which a member has asked busy members for their partitions.
 - ``GROUP.queue.TOPIC``, the *listing group*, only shows by its existence that the topic is a queue.
 

@@ -1,9 +1,8 @@
 """The topics in which delayed messages wait.
 
-A *countdown* is a message that is not due yet. Waiting in the topic of its queue has two drawbacks. The committed
-offset cannot pass an unfinished record, so the group seems to lag. And the topic deletes its records after
-``retention.ms``, even if they have not run. Long countdowns are therefore moved to the queue's *delay topic*, whose
-records never expire.
+For a countdown, waiting in the topic of its queue has two drawbacks. The committed offset cannot pass an unfinished
+record, so the group seems to lag. And the topic deletes its records after ``retention.ms``, even if they have not run.
+Long countdowns are therefore moved to the queue's delay topic, whose records never expire.
 """
 
 from __future__ import annotations

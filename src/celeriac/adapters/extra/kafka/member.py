@@ -1,18 +1,16 @@
 """One process's membership of a topic's consumer group, and its claims.
 
-Kafka assigns each partition to one member of the group, its *owner*, and assigns them anew in a *rebalance* whenever a
-member joins or leaves. The owner *commits* each claim and each acknowledgement: it stores the partition's offset with a
-list of the unfinished records, as *spans* of consecutive offsets. Kafka refuses the commits of a former owner.
+The owner of a partition commits each claim and each acknowledgement: it stores the partition's offset with a list of
+the unfinished records, as *spans* of consecutive offsets. Kafka refuses the commits of a former owner.
 
-The member that has claimed a record is its *claimant*. A claim outlasts a rebalance, so the claimant may no longer be
-the owner. It then writes *reports*, which say what it still holds, until when, and what it has finished. The owner
-reads them in a periodic *review*. A record whose claim has ended unfinished has *returned*, and is delivered again. A
-record that was never delivered is *fresh*.
+After a rebalance, the claimants of those records may be other members. The owner reads their reports in a periodic
+*review*. A record whose claim has ended unfinished returns, and is delivered again. A record that was never delivered
+is *fresh*.
 
 A member is *busy* for as long as its worker does not ask for records, and the records in its partitions then wait. A
-member whose worker does ask announces its *demand*. A busy member leaves the group, and so passes on its partitions,
-only when it sees such an announcement, or after `_BUSY_S_MAX`. The group is then never empty, which matters because a
-server makes the first member of an empty group wait.
+member whose worker does ask announces its demand. A busy member leaves the group, and so passes on its partitions, only
+when it sees such an announcement, or after `_BUSY_S_MAX`. The group is then never empty, which matters because a server
+makes the first member of an empty group wait.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ A message is a document with ``payload`` and ``priority``, as in Celery. Its oth
 - A claimed message has no ``queue``, because Celery takes any document with that field. It has ``home``, the end of the
   lease as ``due_at``, and a new id for the claim as ``claim``.
 
-One query on ``home`` and ``due_at`` thus finds the messages whose delay or lease has ended. The *handle* of a claimed
+One query on ``home`` and ``due_at`` thus finds the messages whose delay or lease has ended. The handle of a claimed
 message is the pair of its ``_id`` and its ``claim``.
 """
 

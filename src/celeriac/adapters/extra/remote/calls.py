@@ -1,8 +1,8 @@
 """The remote calls between a client and ``celeriac serve``: addresses, method names and encoding.
 
-A *call* here is a request to run one method on the server, and not the call of a task. The methods are those of the
-*ports*, the interfaces of a store, such as `Broker` and `Backend`. Arguments and results are MessagePack, decoded into
-the types that the port declares and never into anything else.
+A *remote call* is a request to run one method on the server. The methods are those of the ports, such as `Broker` and
+`Backend`. Arguments and results are MessagePack, decoded into the types that the port declares and never into anything
+else.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """The broker and the result backend whose store is in ``celeriac serve``.
 
 The server keeps a SQLite store, and each method here is a request to run the same method there. A transport (ZeroMQ or
-Pyro) supplies the `RemoteConnection`. Each broker or backend object is one *session*, which has a random id that is
-sent with every request. The server holds the claims of a session under one lease, whichever connections the session
-uses.
+Pyro) supplies the `RemoteConnection`.
 """
 
 from __future__ import annotations
@@ -223,14 +221,14 @@ class RemoteBroker(RemoteStore, Broker):
         return settled
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
-        """Renew the session's lease, requeue its orphans, and return those of `receipts` that are no longer held.
+        """Renew the session's lease, requeue orphaned claims, and return those of `receipts` that are no longer held.
 
         One lease covers all claims of the session, and the server lists them at each renewal. If the reply to a
-        `take` or `settle` is lost, this process never learns of the claims in it, and yet keeps renewing them. Such a
-        claim is an *orphan*, and its task would not run for as long as the session lasts.
+        `take` or `settle` is lost, this process never learns of the claims in it, and yet keeps renewing them. The task
+        of such an *orphaned claim* would not run for as long as the session lasts.
 
-        A listed claim that is not in `_held` need not be an orphan, because its reply may be on its way to another
-        thread. So it is first noted in `_unknown`, with the calls then in progress in `_awaited`. It is an orphan if,
+        A listed claim that is not in `_held` need not be orphaned, because its reply may be on its way to another
+        thread. So it is first noted in `_unknown`, with the calls then in progress in `_awaited`. It is orphaned if,
         at a later renewal, all those calls have ended and it is still listed and still not in `_held`.
         """
         with self._lock:

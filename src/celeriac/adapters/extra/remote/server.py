@@ -1,8 +1,7 @@
 """The server of ``celeriac serve``, which carries out remote calls on SQLite files.
 
-A *session* is the server's side of one broker or backend object of a client, and holds that client's claims under one
-lease. Whatever must survive the server, such as those claims, is in the files. A session that was closed, or lost in a
-restart, is therefore simply created again by the next request that names it.
+Whatever must survive the server, such as the claims of a session, is in the files. A session that was closed, or lost
+in a restart, is therefore simply created again by the next request that names it.
 """
 
 from __future__ import annotations
