@@ -19,7 +19,7 @@ from celeriac._core.model.marks.attempts import Cause, after
 from celeriac._core.model.message import Message
 from celeriac.adapters.amqp import dedupe
 from celeriac.adapters.amqp.consumer.dispatch import history_after, is_orphan_needless
-from celeriac.adapters.amqp.consumer.republish import _may_have_published
+from celeriac.adapters.amqp.consumer.follow_ups import _may_have_published
 from celeriac.adapters.amqp.dedupe import CopyId, DedupRequest
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 
@@ -363,7 +363,7 @@ class Search:
         return task == TASK or bool(self._scenario.sent[0].name)
 
     def _finish(self, world: World, held: Held) -> Steps:
-        """As `Republisher.publish_follow_ups`, and then the settlement."""
+        """As `publish_follow_ups`, and then the settlement."""
         task = held.message.task
         if self._scenario.has_follow_up and task == TASK:
             if held.copy.has_late_root and _may_have_published(held.history):

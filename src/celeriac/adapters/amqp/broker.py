@@ -59,6 +59,7 @@ from celeriac.adapters.amqp.client.unconfirmed import UnconfirmedPublisher
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import spec
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
+from celeriac.adapters.amqp.consumer.follow_ups import publish_follow_ups
 from celeriac.adapters.amqp.consumer.front_queues import FrontQueues
 from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
 from celeriac.adapters.amqp.consumer.keep_alive import QueueKeepAlive
@@ -78,6 +79,7 @@ from celeriac.adapters.amqp.delays import DueTimes
 from celeriac.adapters.amqp.markers import AmqpMarkers
 from celeriac.adapters.amqp.refused import RefusalWatch, RefusedTasks
 from celeriac.adapters.amqp.requirements import requirements_of
+from celeriac.adapters.amqp.sending import TaskSender
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied
 from celeriac.adapters.base.options import parse_flag
@@ -211,13 +213,13 @@ class AmqpBroker(Broker):
         dispatcher = DeliveryDispatcher(table, secrets.token_hex(6))
         dispatcher.must_dedup = self._store is not None
         deduplicator = Deduplicator(self._store)
-        copies = Republisher(
-            self.publisher, self.publish_topology, deduplicator, self._dead, self.dead_keep_s, self.delayed_ids
-        )
+        sender = TaskSender(self.publisher, self.publish_topology, deduplicator)
+        copies = Republisher(sender, self._dead, self.dead_keep_s, self.delayed_ids)
 
         self._table = table
         self._dispatcher = dispatcher
         self._deduplicator = deduplicator
+        self._sender = sender
         self._copies = copies
         self._settler = AmqpSettler(
             table, dispatcher, copies, Rejections(self.publisher, exchange_of_policy(self._options))
@@ -340,9 +342,9 @@ class AmqpBroker(Broker):
         """Publish `messages` and wait until the server has confirmed all of them, unless none asks for that."""
         self._check_open()
         if any(map(self._needs_confirm, messages)):
-            self._copies.publish(messages)
+            self._sender.publish(messages)
         elif messages:
-            self._copies.publish_unconfirmed(messages, self._unconfirmed)
+            self._sender.publish_unconfirmed(messages, self._unconfirmed)
         self._note_published(messages)
 
     def _needs_confirm(self, message: Message) -> bool:
@@ -376,7 +378,7 @@ class AmqpBroker(Broker):
                         parents.append((unacked, messages))
 
             published = [message for _, messages in parents for message in messages]
-            self._copies.publish_follow_ups(parents)
+            publish_follow_ups(self._sender, parents)
             self._note_published(published)
 
     def _note_published(self, messages: Sequence[Message]) -> None:
@@ -488,7 +490,7 @@ class AmqpBroker(Broker):
     def publish_again(self, letters: list[DeadLetter]) -> None:
         """Return failures to their queues and empty the list. After an error, it keeps those that may not be stored."""
         self._check_open()
-        self._copies.publish_again(letters)
+        self._sender.publish_again(letters)
 
     # ---------------------------------------------------------------- used by AmqpAdmin
 
