@@ -369,6 +369,18 @@ def test_a_task_that_meets_a_full_delay_queue_arrives_within_minutes(vhost, open
     assert max(late_s) < 240
 
 
+def test_a_task_that_a_full_delay_queue_refuses_goes_to_its_task_queue(vhost, open_broker):
+    set_policy(vhost, {"max-length": 1}, "^celery_delayed_celeriac_")
+    declare_delays(vhost)
+    broker = open_broker(vhost.url())
+
+    def has_overflowed() -> bool:
+        broker.publish([Message("a", "t", "q", b"{}", b"[]", eta_at=time.time() + 600)])
+        return bool(vhost.look("q"))
+
+    eventually(has_overflowed, 30)
+
+
 def test_a_full_parked_queue_neither_drops_nor_doubles_a_task(vhost: Vhost, open_broker: Callable[..., AmqpBroker]):
     set_policy(vhost, {"max-length": 2}, PARKED)
     broker = open_broker(vhost.url())

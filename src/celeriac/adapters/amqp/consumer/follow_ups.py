@@ -12,7 +12,7 @@ decides about their delivery marks (`celeriac.adapters.amqp.dedupe` explains roo
 | The state store is down                           | A new copy root, as any message  | Is marked by the second case. |
 | There is no state store                           | None                             | Is marked by the second case. |
 
-The follow-ups of all parents share one publish. If the server refuses some, only those are published again.
+The follow-ups of several parents may share one publish. If the server refuses some, only those are published again.
 """
 
 from __future__ import annotations

@@ -1,0 +1,73 @@
+"""What a copy, a follow-up or a retried failure records, where no other test shows it."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from celeriac._core.model.message import DeadLetter, Message, Requeue, Settlement
+from celeriac.adapters.amqp.dedupe import is_original_copy, parse_copy_id
+from celeriac.adapters.amqp.messages.marks import parse_app_id
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from support.waiting import WAIT_S, eventually
+
+pytestmark = pytest.mark.slow
+
+MESSAGE = Message("a", "t", "q", b'{"task":"t","id":"a"}', b"[]")
+
+
+@pytest.fixture
+def broker(rabbit_url, open_broker, tmp_path):
+    return open_broker(rabbit_url, state=SqliteBackend(f"sqlite:///{tmp_path}/state.db", {}))
+
+
+def take_during_outage(broker):
+    broker.publish([MESSAGE])
+    (delivery,) = eventually(lambda: broker.take(["q"], 1, 0.05), WAIT_S)
+    broker.stop_consuming(["q"])
+    broker._store.breaker.is_down = True
+    return delivery
+
+
+def stored_copy_ids(vhost, queue):
+    return [parse_app_id(queued.properties["app_id"])[0].copy for queued in vhost.look(queue)]
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_during_an_outage_only_an_unstarted_message_is_requeued_as_a_new_one(broker, rabbit_vhost, has_crashed):
+    delivery = take_during_outage(broker)
+    original = broker._table.deliveries[delivery.receipt.key].copy_id
+
+    broker.settle([Settlement(delivery.receipt, Requeue(crashed=has_crashed))])
+
+    (name,) = eventually(lambda: stored_copy_ids(rabbit_vhost, "q"), WAIT_S)
+    copy = parse_copy_id(name)
+    assert (copy.root == original.root, copy.generation) == ((True, 1) if has_crashed else (False, 0))
+
+
+def test_during_an_outage_a_follow_up_gets_the_id_of_a_new_message(broker, rabbit_vhost):
+    parent = take_during_outage(broker)
+
+    broker.publish_follow_ups([(parent.receipt, [Message("b", "t", "next", b"{}", b"[]")])])
+
+    (name,) = stored_copy_ids(rabbit_vhost, "next")
+    assert is_original_copy(name)
+
+
+def test_only_the_retries_of_one_failure_share_a_root(broker, rabbit_vhost):
+    for failed_at in (1000.0, 1000.0, 2000.0):
+        broker.publish_again([DeadLetter(MESSAGE, "failed", failed_at)])
+
+    first, repeated, later = (parse_copy_id(name).root for name in stored_copy_ids(rabbit_vhost, "q"))
+    assert first == repeated != later
+
+
+@pytest.mark.delays
+def test_an_early_message_of_another_sender_is_recorded_as_delayed(broker, rabbit_vhost):
+    assert not broker.take(["q"], 1, 0.0)
+    eta = time.strftime("%Y-%m-%dT%H:%M:%S+00:00", time.gmtime(time.time() + 60))
+    properties = {"headers": {"task": "t", "id": "early", "eta": eta}, "content_type": "application/json"}
+    assert rabbit_vhost.put("q", b"[[], {}, {}]", properties)
+
+    eventually(lambda: not broker.take(["q"], 1, 0.05) and broker.delayed_ids.find(["early"]), WAIT_S)
