@@ -361,7 +361,7 @@ class AmqpBroker(Broker):
         self._check_open()
         with self._table.lock:
             found = [self._table.find(receipt) for receipt, _ in follow_ups]
-        first_attempts = (unacked is None or not unacked.has_tried_follow_ups for unacked in found)
+        first_attempts = (one is None or not one.has_tried_follow_ups for one in found)
         is_shared = self._deduplicator.can_dedup and all(first_attempts)
         # Each element is one publish: of the follow-ups of all deliveries, or of those of a single one.
         publishes = [follow_ups] if is_shared else [[one] for one in follow_ups]
@@ -532,7 +532,7 @@ class AmqpBroker(Broker):
         """
         self._process_closed_channels()
         with self._table.lock:
-            deliveries = [unacked for unacked in map(self._table.find, receipts) if unacked is not None]
+            deliveries = [one for one in map(self._table.find, receipts) if one is not None]
         self._node.record_start(deliveries)
         return self.stale_receipts(receipts)
 

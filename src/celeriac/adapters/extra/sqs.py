@@ -371,7 +371,7 @@ class SqsBroker(LongPollBroker):
         """Requeue undelivered messages: those in a FIFO group unchanged, and the others as copies."""
         for unacked in filter(_is_in_order, messages):
             self._make_visible(unacked, 0.0)
-        super()._requeue_undelivered([unacked for unacked in messages if not _is_in_order(unacked)])
+        super()._requeue_undelivered([one for one in messages if not _is_in_order(one)])
 
     def _is_overdue(self, unacked: UnackedMessage, unwanted_s: float) -> bool:
         """Return whether a message that this process holds, and has not delivered, should be requeued.
@@ -388,7 +388,7 @@ class SqsBroker(LongPollBroker):
 
     def _requeue_overdue(self, unwanted_s: float) -> None:
         with self._lock:
-            queues = {unacked.source for unacked in self._undelivered if _is_in_order(unacked)}
+            queues = {one.source for one in self._undelivered if _is_in_order(one)}
         for queue in queues:
             self._policy(queue)  # `_is_overdue` runs under the lock, and cannot ask
         super()._requeue_overdue(unwanted_s)

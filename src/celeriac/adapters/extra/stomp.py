@@ -71,7 +71,7 @@ class _Queue:
     """Whether this connection has done something to which the server may still respond with a message."""
 
     def free_subscriptions(self) -> list[str]:
-        return [subscription for subscription, claimed in self.subscriptions.items() if not claimed]
+        return [one for one, claimed in self.subscriptions.items() if not claimed]
 
 
 class _Connection:
@@ -275,11 +275,11 @@ class _Connection:
                     next(self._ids)
                     for _ in range(min(limit, _FREE_SUBSCRIPTIONS_MAX) - len(state.free_subscriptions()))
                 ]
-                state.subscriptions |= {subscription: set() for subscription in subscriptions}
+                state.subscriptions |= {one: set() for one in subscriptions}
                 self._subscribed_queues |= dict.fromkeys(subscriptions, queue)
             headers = {"destination": self._destination(queue), "ack": "client-individual", "activemq.prefetchSize": 1}
             receipt = (
-                self._write([("SUBSCRIBE", {**headers, "id": subscription}, b"") for subscription in subscriptions])
+                self._write([("SUBSCRIBE", {**headers, "id": one}, b"") for one in subscriptions])
                 if subscriptions
                 else None
             )
@@ -349,7 +349,7 @@ class _Connection:
                 state = self._queues[self._subscribed_queues.pop(subscription)]
                 del state.subscriptions[subscription]
                 state.pushed = [each for each in state.pushed if each.handle.subscription != subscription]
-        return self._write([("UNSUBSCRIBE", {"id": subscription}, b"") for subscription in subscriptions])
+        return self._write([("UNSUBSCRIBE", {"id": one}, b"") for one in subscriptions])
 
     def _unsubscribe_idle(self) -> None:
         while not self._ended.wait(self._idle_s / 2):
@@ -358,7 +358,7 @@ class _Connection:
                     idle = [
                         each for each in self._queues.values() if time.monotonic() > each.polled_until + self._idle_s
                     ]
-                    subscriptions = {subscription for state in idle for subscription in state.free_subscriptions()}
+                    subscriptions = {one for state in idle for one in state.free_subscriptions()}
                 receipt = self._unsubscribe(subscriptions) if subscriptions else None
             if receipt is not None:
                 with suppress(*STORE_ERRORS):  # the next call reports it

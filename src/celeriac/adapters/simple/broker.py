@@ -299,7 +299,7 @@ class SimpleBroker(QueueHooks):
         size = _REQUEUE_BATCH_MIN  # batches grow, so that a slow system does not overrun the limit by much
         while batch := list(itertools.islice(left, size)):
             with self._lock:
-                undelivered = [unacked for unacked in batch if self._undelivered.remove(unacked)]
+                undelivered = [one for one in batch if self._undelivered.remove(one)]
             self._requeue_undelivered(undelivered)
             if time.monotonic() >= deadline:
                 return
@@ -434,11 +434,11 @@ class SimpleBroker(QueueHooks):
         if not due:
             return []
 
-        revoked_at = self.state.known_cancelled([unacked.envelope.message for unacked in due])
-        redelivered = [unacked for unacked in due if unacked.received.deliveries > 1]
+        revoked_at = self.state.known_cancelled([one.envelope.message for one in due])
+        redelivered = [one for one in due if one.received.deliveries > 1]
         if redelivered and self._store is not None and not self.state.is_down:
             with self._store.session() as kv:
-                counts = kv.get_many([self._runs_key(unacked) for unacked in redelivered])
+                counts = kv.get_many([self._runs_key(one) for one in redelivered])
             for unacked, count in zip(redelivered, counts, strict=True):
                 unacked.lost_runs = int(count or 0)
 
@@ -532,12 +532,12 @@ class SimpleBroker(QueueHooks):
         now = time.monotonic()
         # On some systems, a late renewal succeeds although another consumer has the message. There, a claim counts as
         # lost as soon as its lease has ended by our own clock.
-        lost = [unacked for unacked in messages if unacked.lease_until <= now and not self.traits.detects_lost_leases]
-        rest = [unacked for unacked in messages if unacked.lease_until > now or self.traits.detects_lost_leases]
+        lost = [one for one in messages if one.lease_until <= now and not self.traits.detects_lost_leases]
+        rest = [one for one in messages if one.lease_until > now or self.traits.detects_lost_leases]
         lost += self._apply(rest, lambda source, handles: self._renew(source, handles, lease_s))
         self._drop(lost)
-        lost_keys = {unacked.receipt.key for unacked in lost}
-        renewed = [unacked for unacked in rest if unacked.receipt.key not in lost_keys]
+        lost_keys = {one.receipt.key for one in lost}
+        renewed = [one for one in rest if one.receipt.key not in lost_keys]
         if not self.traits.connection_lease:
             for unacked in renewed:
                 unacked.lease_until = now + lease_s
@@ -546,11 +546,9 @@ class SimpleBroker(QueueHooks):
     def _still_held(self, messages: Sequence[UnackedMessage]) -> list[UnackedMessage]:
         """Return the messages that are still held. The system is asked only about those whose lease has ended."""
         now = time.monotonic()
-        late = [unacked for unacked in messages if unacked.lease_until <= now]
-        lost = {unacked.receipt for unacked in late} - {
-            unacked.receipt for unacked in self._renew_leases(late, self._lease_s)
-        }
-        return [unacked for unacked in messages if unacked.receipt not in lost]
+        late = [one for one in messages if one.lease_until <= now]
+        lost = {one.receipt for one in late} - {one.receipt for one in self._renew_leases(late, self._lease_s)}
+        return [one for one in messages if one.receipt not in lost]
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
         """Renew all leases of this process, and return those of `receipts` that are no longer held."""
@@ -564,12 +562,12 @@ class SimpleBroker(QueueHooks):
     def _requeue_overdue(self, unwanted_s: float) -> None:
         """Requeue overdue messages, for a short time only, because the next renewal must not be late."""
         with self._lock:
-            overdue = [unacked for unacked in self._undelivered if self._is_overdue(unacked, unwanted_s)]
+            overdue = [one for one in self._undelivered if self._is_overdue(one, unwanted_s)]
         now = time.time()
-        due = [unacked for unacked in overdue if unacked.due_at <= now]
+        due = [one for one in overdue if one.due_at <= now]
         # Of the messages that are not due yet, only a few are requeued each time. Otherwise a worker would copy all its
         # delayed messages again and again.
-        oldest = [unacked for unacked in overdue if unacked.due_at > now][:_REQUEUE_BATCH_MIN]
+        oldest = [one for one in overdue if one.due_at > now][:_REQUEUE_BATCH_MIN]
         self._requeue_within([*due, *oldest], self._lease_s / 10)
 
     def _is_overdue(self, unacked: UnackedMessage, unwanted_s: float) -> bool:
@@ -580,7 +578,7 @@ class SimpleBroker(QueueHooks):
     def stale_receipts(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
         """Return those of `receipts` that are known to be no longer held."""
         with self._calling():
-            self._still_held([unacked for unacked in map(self._find_delivered, receipts) if unacked is not None])
+            self._still_held([one for one in map(self._find_delivered, receipts) if one is not None])
         return self._not_held(receipts)
 
     def settle(self, settlements: Sequence[Settlement], then_take: ClaimRequest | None = None) -> SettleResult:
@@ -633,7 +631,7 @@ class SimpleBroker(QueueHooks):
 
         replaced = self._unreported.intersection(verdicts)
         self._unreported -= replaced
-        return replaced | ({unacked.receipt for unacked in acked} - {unacked.receipt for unacked in lost})
+        return replaced | ({one.receipt for one in acked} - {one.receipt for one in lost})
 
     def _requeue(self, unacked: UnackedMessage, verdict: Requeue) -> bool:
         """Requeue a delivered message as an updated copy. Return False if it was no longer held."""
@@ -674,12 +672,12 @@ class SimpleBroker(QueueHooks):
     def _delivered_envelopes(self, queue: str) -> list[Envelope]:
         """Return the messages of a queue that this object has delivered and not settled."""
         with self._lock:
-            return [unacked.envelope for unacked in self._delivered.values() if unacked.envelope.message.queue == queue]
+            return [one.envelope for one in self._delivered.values() if one.envelope.message.queue == queue]
 
     def _purge_undelivered(self, queue: str) -> int:
         """Delete the messages of a queue that this object holds but has not delivered, and return their number."""
         with self._lock:
-            purged = [unacked for unacked in self._undelivered if unacked.envelope.message.queue == queue]
+            purged = [one for one in self._undelivered if one.envelope.message.queue == queue]
             self._drop(purged)
         lost = self._apply(purged, self._ack)
         return len(purged) - len(lost)

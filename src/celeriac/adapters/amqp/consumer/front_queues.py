@@ -166,8 +166,7 @@ class FrontQueues:
             push.process_incoming()
             count = min(
                 count,
-                _FETCHED_MAX
-                - sum(unacked.is_fetched and not unacked.is_handed_out for unacked in table.deliveries.values()),
+                _FETCHED_MAX - sum(one.is_fetched and not one.is_handed_out for one in table.deliveries.values()),
             )
         if count <= 0:
             return

@@ -309,12 +309,9 @@ class NodeConsumer:
 
         with self._table.lock:
             stopped = [
-                unacked
-                for unacked in self._table.deliveries.values()
-                if unacked.is_running
-                and not unacked.is_start_recorded
-                and unacked.is_handed_out
-                and unacked.key not in running
+                one
+                for one in self._table.deliveries.values()
+                if one.is_running and not one.is_start_recorded and one.is_handed_out and one.key not in running
             ]
         unmarked = self._unmarked()
 

@@ -98,11 +98,7 @@ class HoldRelay:
         while pending_work:
             with self._working, self._table.lock:
                 batch = [pending_work.popleft() for _ in range(min(len(pending_work), self._batch))]
-                batch = [
-                    (disposition, unacked)
-                    for disposition, unacked in batch
-                    if self._table.deliveries.get(unacked.key) is unacked
-                ]
+                batch = [(disposition, one) for disposition, one in batch if self._table.deliveries.get(one.key) is one]
                 if self._deduplicator.is_store_down:
                     batch = self._set_aside_unclaimed(batch)
 
@@ -162,9 +158,9 @@ class HoldRelay:
         with self._table.lock:
             # A delivery that has become ready or was handed out has been processed before the batch failed.
             left = [
-                (disposition, unacked)
-                for disposition, unacked in batch
-                if not unacked.is_handed_out and unacked not in unacked.consumer.feed.ready
+                (disposition, one)
+                for disposition, one in batch
+                if not one.is_handed_out and one not in one.consumer.feed.ready
             ]
             if len(batch) == 1:
                 pending_work.extend(left)
@@ -173,29 +169,25 @@ class HoldRelay:
 
     def _work(self, batch: list[tuple[Disposition, UnackedDelivery]]) -> None:
         """Process a batch, removing each item from it once it is done."""
-        needs_dedup = [(disposition, unacked) for disposition, unacked in batch if unacked.needs_dedup]
+        needs_dedup = [(disposition, one) for disposition, one in batch if one.needs_dedup]
         if needs_dedup:
-            results = self._deduplicator.deduplicate([unacked.dedup_request for _, unacked in needs_dedup])
+            results = self._deduplicator.deduplicate([one.dedup_request for _, one in needs_dedup])
             with self._table.lock:
                 for (disposition, unacked), result in zip(needs_dedup, results, strict=True):
                     self._dispatcher.resolve_dedup(disposition, unacked, result)
             batch[:] = [item for item in batch if item not in needs_dedup]
 
         needs_owner_check = [
-            (disposition, unacked)
-            for disposition, unacked in batch
-            if unacked.owner and disposition is not Disposition.DELAY
+            (disposition, one) for disposition, one in batch if one.owner and disposition is not Disposition.DELAY
         ]
         for disposition, unacked in needs_owner_check:
             self._check_owner(unacked)
             batch.remove((disposition, unacked))
 
-        early = [unacked for disposition, unacked in batch if disposition is Disposition.DELAY]
+        early = [one for disposition, one in batch if disposition is Disposition.DELAY]
         if early:
             self._settler.delay(early)
-            batch[:] = [
-                (disposition, unacked) for disposition, unacked in batch if disposition is not Disposition.DELAY
-            ]
+            batch[:] = [(disposition, one) for disposition, one in batch if disposition is not Disposition.DELAY]
 
     def _check_owner(self, unacked: UnackedDelivery) -> None:
         """Check whether the previous owner is dead. A live one consumes its hold queue again soon after a connection
@@ -220,7 +212,7 @@ class HoldRelay:
         self.missing = []
         if missing:
             with self._table.lock:
-                self._dispatcher.pending_work.extend((Disposition.DELIVER, unacked) for unacked in missing)
+                self._dispatcher.pending_work.extend((Disposition.DELIVER, one) for one in missing)
 
     # ---------------------------------------------------------------- relays
 
@@ -271,13 +263,13 @@ class HoldRelay:
             with self._table.lock:
                 # A delivery with another channel than at its arrival has been relayed meanwhile.
                 urgent = [
-                    (unacked, inbound)
-                    for unacked, inbound in dispatcher.urgent
-                    if unacked.inbound is inbound and unacked.key in self._table.deliveries
+                    (one, inbound)
+                    for one, inbound in dispatcher.urgent
+                    if one.inbound is inbound and one.key in self._table.deliveries
                 ]
                 # A delivery that may still be a duplicate stays in the list until it has been deduplicated.
-                dispatcher.urgent = [(unacked, inbound) for unacked, inbound in urgent if unacked.needs_dedup]
-                sure = [unacked for unacked, _ in urgent if not unacked.needs_dedup]
+                dispatcher.urgent = [(one, inbound) for one, inbound in urgent if one.needs_dedup]
+                sure = [one for one, _ in urgent if not one.needs_dedup]
             self.move(sure, is_running=False)
         return sure
 
@@ -373,7 +365,7 @@ class HoldRelay:
         """
         table = self._table
         with table.lock:
-            moving = [unacked for unacked in table.deliveries.values() if unacked.copy]
+            moving = [one for one in table.deliveries.values() if one.copy]
         if not moving:
             return
         self.await_copies(moving, wait_s)
@@ -389,9 +381,7 @@ class HoldRelay:
         with self._table.lock:
             self.holds.process_incoming()
             return [
-                unacked
-                for unacked in self._table.deliveries.values()
-                if unacked.consumer.feed.is_hold and not unacked.is_handed_out
+                one for one in self._table.deliveries.values() if one.consumer.feed.is_hold and not one.is_handed_out
             ]
 
     def _undo_copies(self, unacked: Sequence[UnackedDelivery], sent: Sequence[str], is_maybe_there: bool) -> None:

@@ -127,7 +127,7 @@ class AmqpSettler:
             return self._copy_or_requeue(verdicts)
         except BaseException:
             with self._table.lock:
-                for unacked in (*acked, *(unacked for unacked, _ in verdicts)):
+                for unacked in (*acked, *(one for one, _ in verdicts)):
                     self._table.restore(unacked)
             raise
 
@@ -135,7 +135,7 @@ class AmqpSettler:
         """Wait for in-flight copies, which would otherwise be redelivered after their originals are settled."""
         with self._table.lock:
             found = [self._table.find(one.receipt) for one in settlements if one.receipt is not None]
-            moving = [unacked for unacked in found if unacked is not None and unacked.copy]
+            moving = [one for one in found if one is not None and one.copy]
         if moving:
             self.await_copies(moving)
 
@@ -205,7 +205,7 @@ class AmqpSettler:
         back: list[UnackedDelivery] = []
         done: list[UnackedDelivery] = []
         moves: list[CopyRequest] = []
-        rejected = {unacked for unacked, verdict in others if isinstance(verdict, Bury) and verdict.by_task}
+        rejected = {one for one, verdict in others if isinstance(verdict, Bury) and verdict.by_task}
 
         for unacked, verdict in others:
             if unacked in rejected:
@@ -234,9 +234,9 @@ class AmqpSettler:
                 self._keep_refused(move)
 
         self._requeue(back)
-        to_reject = {unacked for unacked in done if unacked in rejected and unacked.is_in_task_queue}
+        to_reject = {one for one in done if one in rejected and one.is_in_task_queue}
         self._reject(to_reject)
-        return [unacked for unacked in done if unacked not in to_reject]
+        return [one for one in done if one not in to_reject]
 
     def _move(self, moves: Sequence[CopyRequest]) -> set[UnackedDelivery]:
         """Call `Republisher.move`. If that fails, note the deliveries that may have a copy nevertheless."""
@@ -274,13 +274,13 @@ class AmqpSettler:
             for unacked in back:
                 if not (unacked.maybe_started or unacked.may_be_copied):
                     self._table.note_returned(unacked)
-        for inbound, tags in tags_by_channel((unacked.inbound, unacked.tag) for unacked in back).items():
+        for inbound, tags in tags_by_channel((one.inbound, one.tag) for one in back).items():
             # A closed channel has already requeued its deliveries.
             with suppress(*STORE_ERRORS):
                 inbound.requeue(tags)
 
     def _reject(self, rejected: Collection[UnackedDelivery]) -> None:
-        for inbound, tags in tags_by_channel((unacked.inbound, unacked.tag) for unacked in rejected).items():
+        for inbound, tags in tags_by_channel((one.inbound, one.tag) for one in rejected).items():
             # The server delivers the messages of a closed channel again.
             with suppress(*STORE_ERRORS):
                 inbound.reject(tags)
@@ -289,9 +289,9 @@ class AmqpSettler:
         with self._table.lock:
             self._table.note_done(done)
         inbound = done[0].inbound
-        tags = [unacked.tag for unacked in done if unacked.inbound is inbound]
+        tags = [one.tag for one in done if one.inbound is inbound]
         if len(tags) < len(done):
-            acknowledge([(unacked.inbound, unacked.tag) for unacked in done])
+            acknowledge([(one.inbound, one.tag) for one in done])
         elif not inbound.is_closed:
             inbound.acknowledge(tags)
 
@@ -354,7 +354,7 @@ def _requeue_locally(table: UnackedTable, back: dict[UnackedDelivery, Verdict]) 
         unacked.redelivered = True
         unacked.consumer.feed.ready.append(unacked)
 
-    for ready in {unacked.consumer.feed.queue: unacked.consumer.feed.ready for unacked in back}.values():
+    for ready in {one.consumer.feed.queue: one.consumer.feed.ready for one in back}.values():
         in_order = sorted(ready, key=lambda unacked: unacked.sort_key)
         ready.clear()
         ready.extend(in_order)

@@ -502,7 +502,7 @@ class UnackedTable:
     def end(self, inbound: InboundChannel) -> None:
         """Remove all deliveries of a closed channel."""
         inbound.is_closed = True
-        gone = [unacked for unacked in self.deliveries.values() if unacked.inbound is inbound]
+        gone = [one for one in self.deliveries.values() if one.inbound is inbound]
         for unacked in gone:
             del self.deliveries[unacked.key]
             self._note_lost(unacked)
@@ -512,7 +512,7 @@ class UnackedTable:
 
         for ready in self.ready.values():
             if ready:
-                left = [unacked for unacked in ready if unacked.inbound is not inbound]
+                left = [one for one in ready if one.inbound is not inbound]
                 ready.clear()
                 ready.extend(left)
 
@@ -548,7 +548,7 @@ class UnackedTable:
 
     def note_done(self, deliveries: Sequence[UnackedDelivery]) -> None:
         """Remember settled messages, in case the connection is lost before the server processes them."""
-        done = [unacked.fingerprint for unacked in deliveries if unacked.marks.copy]
+        done = [one.fingerprint for one in deliveries if one.marks.copy]
         if not done:
             return
         self._done.append((time.monotonic(), done))
