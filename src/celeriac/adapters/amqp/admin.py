@@ -4,10 +4,10 @@ RabbitMQ only reports how many messages of a queue are ready. It does not expose
 by other consumers. The count of claimed messages therefore covers this broker object alone. The count of delayed
 messages covers only the tasks that are already due, but that a full queue has refused (`refused.py`).
 
-The *parked* messages of all task queues share one queue, `PARKED`. A message is parked if a worker did not know its
-task, or if it was delayed and its task queue no longer existed when it became due. The latter kind is called
-*unrouted*. Workers call `revive` regularly with the names of their tasks. That *scans* the parked queue: it reads the
-messages, and returns those that can run now to their task queues.
+The parked messages of all task queues share one queue, `PARKED`. A message is parked if a worker did not know its task,
+or if it was delayed and its task queue no longer existed when it became due. The latter kind is called *unrouted*.
+Workers call `revive` regularly with the names of their tasks. That scans the parked queue, and returns the messages
+that can run now to their task queues.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ _NO_PARKING = (
     "queues and front queues also need permissions on ^celeriac\\., to count crashes and to outlast consumer_timeout"
 )
 _NO_QUEUE = (
-    "delayed tasks are due for queue %s, which does not exist or is on a lost node. They wait in %s until it is back; "
+    "delayed tasks are due for queue %s, which does not exist or is on a lost server. They wait in %s until it is back; "
     "`celeriac failures list --parked` shows them"
 )
 _UNPARK_INTERVAL_S = 60.0
@@ -82,7 +82,7 @@ class BrokerComponents(Protocol):
         """Return the queues that this broker object has used."""
         ...
 
-    def held(self, queue: str | None = None) -> Sequence[PeekedMessage]:
+    def unacked(self, queue: str | None = None) -> Sequence[PeekedMessage]:
         """Return the unsettled deliveries of this broker object."""
         ...
 
@@ -146,7 +146,7 @@ class AmqpAdmin(BrokerAdmin):
         has_parked = PARKED in counts and counts[PARKED].messages > 0
         parked = self._count_parked() if has_parked else Counter[str]()
 
-        held = Counter(each.message.queue for each in self._broker.held())
+        unacked = Counter(each.message.queue for each in self._broker.unacked())
         paused = self._broker.state.paused(names)
 
         found: list[Depth] = []
@@ -161,7 +161,7 @@ class AmqpAdmin(BrokerAdmin):
                     # A task is overdue if it is due and no worker has received it, so it is either ready in the queue
                     # or has been refused. Any ready message may be such a task, so all of them are subtracted.
                     delayed=max(0, self._broker.refused.count_overdue(name) - ready_count),
-                    claimed=held[name],
+                    claimed=unacked[name],
                     dead=0 if dead is None else dead.messages,
                     parked=parked[self._server_name(name)],
                     paused=name in paused,
@@ -173,9 +173,9 @@ class AmqpAdmin(BrokerAdmin):
     def _dead_queues_to_count(self, server_names: Sequence[str]) -> list[str]:
         """Return the dead-letter queues, except those that were missing and still have no entry in the catalog.
 
-        The server logs each request for a missing queue as an error. To avoid such requests, Celeriac records the
-        queues that it creates in the *catalog* (`catalog.py`). A queue that an operator has created has no entry there,
-        so the server is still asked once for each dead-letter queue.
+        The server logs each request for a missing queue as an error. The queue catalog avoids such requests
+        (`catalog.py`). A queue that an operator has created has no entry there, so the server is still asked once for
+        each dead-letter queue.
         """
         dead_queues = [dead_queue(name) for name in server_names]
         missing = self._broker.missing_queues.still_missing(self._browser.last_missing(dead_queues))
@@ -213,7 +213,7 @@ class AmqpAdmin(BrokerAdmin):
             for message, marks, _, _ in self._browser.waiting(self._server_name(queue), limit):
                 views.append(PeekedMessage(message, "ready", None, marks.attempts, marks.crashes))
         if limit > len(views) and state in {None, "claimed"}:
-            views += self._broker.held(queue)[: limit - len(views)]
+            views += self._broker.unacked(queue)[: limit - len(views)]
         return views
 
     def dead(self, queue: str | None, limit: int) -> list[DeadLetter]:

@@ -116,12 +116,12 @@ class QueueBrowser:
         """Lets one thread of this process read at a time. `_browse_exclusively` keeps other processes out."""
         self._is_exiting = False
         self._count_lock = threading.Lock()
-        """Guards the declarer and the two sets below."""
+        """Protects the declarer and the two sets below."""
         self._declarer = Declarer(connection)
         self._existing: set[str] = set()
         """Queues that existed when they were last counted."""
         self._missing: set[str] = set()
-        """Queues that did not exist then. A queue on a lost node of the cluster is in neither set."""
+        """Queues that did not exist then. A queue on a lost server of the cluster is in neither set."""
 
     # ---------------------------------------------------------------- counting
 
@@ -355,17 +355,17 @@ class QueueBrowser:
 def _task_copy(delivery: GetOk, queue: str) -> Outgoing:
     """Build a copy of a waiting task. It keeps the sender's routing, and the signs that it may have run.
 
-    The server's delivery count starts at 0 for the copy, so it is added to the *marks*, which are Celeriac's own record
-    in the message. A task that was delivered before is marked as a *suspect*: it may have been running in a worker that
-    died. The copy id is an alias of the original's, so that the detection of duplicates treats both as the same copy.
+    The server's delivery count starts at 0 for the copy, so it is added to the delivery marks. A task that was
+    delivered before is marked as maybe started. The copy id is an alias of the original's, so that the detection of
+    duplicates treats both as the same copy.
     """
     _, marks, deaths, delivery_count = decode_message(delivery.header, delivery.body, queue)
     marks = structs.replace(
         marks,
         copy=alias_of(identify(marks.copy)),
         attempts=marks.attempts + delivery_count,
-        suspect=marks.suspect or delivery_count > 0,
-        history=history_after(marks, was_held=hold_queue_owner(deaths) is not None, returns=delivery_count),
+        maybe_started=marks.maybe_started or delivery_count > 0,
+        history=history_after(marks, was_in_hold_queue=hold_queue_owner(deaths) is not None, returns=delivery_count),
     )
     routing = None
     if delivery.exchange and not delivery.exchange.startswith(celery_delays.PREFIX):

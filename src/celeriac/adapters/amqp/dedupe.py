@@ -1,44 +1,44 @@
 """Deduplication of message copies through a key-value store.
 
 A message is moved by publishing a copy and then acknowledging the original. A crash between the two leaves both, and
-both are delivered. Each message therefore has a *copy id* (`CopyId`). Its *root* is shared by all copies of one call,
-and its *generation* is one more than that of the message it replaces. A consumer that receives a possible duplicate
-*claims* it, and the store records the copy that was taken last (`DedupRecord`). Making a copy does not use the store.
-In this module, "claim" always has that meaning, and the *name* of a copy is its copy id as text.
+both are delivered. Each message therefore has an id for its copy (`CopyId`), whose text is the name of that copy. Its
+*copy root* is shared by all copies of one call, and its *generation* is one more than that of the message it replaces.
+A consumer that receives a possible duplicate deduplicates it. Making a copy does not use the store.
 
 **A message is discarded only if another copy of it, of the same or a later generation, was taken** (`is_superseded`).
 
 Some copy always runs, for this reason. The store names only a copy that a consumer has received. That consumer
 acknowledges the copy in only three cases: the task has ended, the server has confirmed a replacement, or the store has
 named another copy. Neither the replacement nor that other copy has an earlier generation. So the copy that the store
-names last, or one that replaces it, is in the broker until the task has ended, and nothing supersedes it. A claim that
-is late, repeated or forgotten does not change that.
+names last, or one that replaces it, is in the broker until the task has ended, and nothing supersedes it. A dedup
+record that is late, repeated or forgotten does not change that.
 
-That assumes that the server keeps what it has delivered. A classic queue may deliver a message before it is on disk, and
-lose it in a crash. A consumer that loses its channel therefore withdraws such claims (`Deduplicator.withdraw`).
+That assumes that the server keeps what it has delivered. A classic queue may deliver a message before it is on disk,
+and lose it in a crash. A consumer that loses its channel therefore withdraws such records (`Deduplicator.withdraw`).
 
-Whatever is not superseded runs. If the claim shows that the task may have started elsewhere, it is marked as a repeat
-(`judge_copy`). That happens in two cases:
+Whatever is not superseded runs. If the dedup record shows that the task may have started elsewhere, it is marked as a
+repeat (`judge_copy`). That happens in two cases:
 
 - The server has delivered the very same copy twice, as a delay queue may. That cannot be told from a message that was
   requeued and then moved by an operator's tool, which would be the only one left.
-- A *suspect*, which is a message that came back from a lost consumer, is claimed before the copy that replaces it:
+- A maybe-started message is recorded before the copy that replaces it:
 
   1. Node A publishes a copy (generation 1) and dies before it acknowledges the original (generation 0).
-  2. Node B receives the original, which is now a suspect, and claims it.
+  2. Node B receives the original, which is now maybe started, and records it.
   3. Node C receives the copy. Generation 0 does not supersede it, so it runs as a possible repeat.
 
-  The task rarely runs on both nodes. Before B starts it, B makes its own copy of generation 1 and claims that. Of the
-  two copies of generation 1, the first that is claimed supersedes the other.
+  The task rarely runs on both nodes. Before B starts it, B makes its own copy of generation 1 and records that. Of the
+  two copies of generation 1, the first that is recorded supersedes the other.
 
 A sender with a state store gives each message a random root (`original_copy`). Any other message gets a *late root*
 from the consumer that receives it. Its redelivery gets another one, so neither is ever discarded for the other. Late
-roots share one claim for each task id, so the later delivery can still be marked as a possible repeat of the earlier.
+roots share one dedup record for each task id, so the later delivery can still be marked as a possible repeat of the
+earlier.
 
-Follow-ups (the next step of a chain, callbacks, a retry) are published before their parent is acknowledged, so a parent
-that runs again publishes them again. Their root derives from the parent's *lineage*, a digest that is the same for all
-copies of the parent (`lineage_of`). That makes the repeated follow-ups copies of one generation: the first that is
-claimed runs.
+Follow-ups (the next step of a chain, callbacks, a retry) are published before the delivery that has caused them, their
+parent, is acknowledged. So a parent that runs again publishes them again. Their root derives from the parent's
+*lineage*, a digest that is the same for all copies of the parent (`lineage_of`). That makes the repeated follow-ups
+copies of one generation: the first that is recorded runs.
 
 A parent that has published its retry may run again too, and then succeed. The parent and the retry would each send the
 next step. A retry therefore keeps the lineage of the call's first try in its root. Its follow-ups with another task id,
@@ -65,7 +65,7 @@ from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.state import StateStore
 
 _KEEP_S = 86400.0
-"""How long a claim is kept. A duplicate that arrives later runs again."""
+"""How long a dedup record is kept. A duplicate that arrives later runs again."""
 _TRIES_MAX = 8
 """The limit on compare-and-set attempts. Each failure means that another process succeeded."""
 _NONCE_CHARS = 12
@@ -107,11 +107,11 @@ class DedupRecord(NamedTuple):
     is_in_doubt: bool
     """Whether the task may start, or may have started, without a later copy of the message showing that start.
 
-    A copy that is claimed after such a record is marked as a possible repeat.
+    A copy that is taken after such a record is marked as a possible repeat.
     """
 
     def value(self) -> bytes:
-        """Return the stored format, such as ``60e4bec8e349:1:5512b64b7066?`` for a claim that is in doubt."""
+        """Return the stored format, such as ``60e4bec8e349:1:5512b64b7066?`` for a record that is in doubt."""
         return self.copy.text().encode("ascii") + _IN_DOUBT * self.is_in_doubt
 
 
@@ -121,15 +121,15 @@ class DedupRequest(NamedTuple):
     message: Message
     """With the server's name of its queue, as an exchange may route a message to several."""
     copy: CopyId
-    is_suspect: bool = False
+    maybe_started: bool = False
     was_requeued_here: bool = False
-    """Whether this process has requeued it unstarted, which explains an earlier claim on the same copy."""
+    """Whether this process has requeued it unstarted, which explains an earlier record of the same copy."""
 
 
 class DedupResult(NamedTuple):
     """The answer to a `DedupRequest`."""
 
-    claim: DedupRecord
+    record: DedupRecord
     """The record afterwards. If it names another copy, the delivery is discarded."""
     is_repeat: bool = False
     """Whether the task may have been started from another message."""
@@ -144,21 +144,21 @@ def is_superseded(copy: CopyId, taken: CopyId) -> bool:
 
 
 def judge_copy(recorded: DedupRecord | None, request: DedupRequest) -> DedupResult:
-    """Decide a claim, given the record in the store.
+    """Decide whether a delivery runs, given the record in the store.
 
-    The first claim on a message succeeds, and a superseded copy leaves the record as it is. Any other copy takes the
-    record over. It is a possible repeat if the record is in doubt, or if this very copy was claimed before and this
+    The first copy of a message is recorded, and a superseded copy leaves the record as it is. Any other copy takes the
+    record over. It is a possible repeat if the record is in doubt, or if this very copy was recorded before and this
     process has not requeued it since.
     """
     copy = request.copy
     if recorded is None:
-        return DedupResult(DedupRecord(copy, request.is_suspect))
+        return DedupResult(DedupRecord(copy, request.maybe_started))
     if is_superseded(copy, recorded.copy):
         return DedupResult(recorded)
     is_delivered_twice = recorded.copy == copy and not request.was_requeued_here
     is_repeat = recorded.is_in_doubt or is_delivered_twice
     # A doubt is not passed on under another root, or it would mark every later call that reuses the task id.
-    is_in_doubt = request.is_suspect or (is_repeat and recorded.copy.root == copy.root)
+    is_in_doubt = request.maybe_started or (is_repeat and recorded.copy.root == copy.root)
     return DedupResult(DedupRecord(copy, is_in_doubt), is_repeat)
 
 
@@ -167,8 +167,7 @@ def needs_dedup(text: str, *, was_delivered: bool, was_forwarded: bool) -> bool:
 
     Args:
         text: Its copy id, if any.
-        was_delivered: It was requeued, or comes from a *hold queue*. That is a queue which only one node consumes, and
-            to which that node moves messages that it has already received (`consumer/relay.py`).
+        was_delivered: It was requeued, or comes from a hold queue.
         was_forwarded: It has passed through another queue, such as a delay queue, which may forward it twice.
     """
     if was_delivered:
@@ -217,7 +216,7 @@ def next_copy(copy: CopyId) -> str:
 
 
 def alias_of(copy: CopyId) -> str:
-    """Return a unique name with the same identity, for moving a possible duplicate that has not been claimed.
+    """Return a unique name with the same identity, for moving a possible duplicate that has no dedup record.
 
     The alias is the name with a random suffix, which `parse_copy_id` ignores. `next_copy` would be wrong here: if the
     message is a duplicate, its copy would have a later generation than the copy that has already run, and run again.
@@ -276,10 +275,10 @@ def _nonce() -> str:
 
 
 class Deduplicator:
-    """A registry of claims on messages that may have duplicates. Thread-safe.
+    """The dedup records of messages that may have duplicates. Thread-safe.
 
     Args:
-        store: The state store. Without one, nothing is claimed and every message runs.
+        store: The state store. Without one, nothing is recorded and every message runs.
     """
 
     def __init__(self, store: StateStore | None) -> None:
@@ -292,7 +291,7 @@ class Deduplicator:
 
     @property
     def is_store_down(self) -> bool:
-        """Whether the worker goes on without its store, so that `claim` fails."""
+        """Whether the worker goes on without its store, so that `deduplicate` fails."""
         return self._store is not None and self._store.breaker.is_down
 
     @property
@@ -300,24 +299,24 @@ class Deduplicator:
         """Whether there is a store, and it is not known to be down."""
         return self.has_store and not self.is_store_down
 
-    def claim(self, requests: Sequence[DedupRequest]) -> list[DedupResult]:
-        """Claim deliveries. Needs `has_store`. Raises a store error, after which they can be claimed again."""
+    def deduplicate(self, requests: Sequence[DedupRequest]) -> list[DedupResult]:
+        """Judge and record deliveries. Needs `has_store`. Raises a store error, after which it can be repeated."""
         store = self._store
         assert store is not None
         keys = [store.key("copies", dedup_key(request)) for request in requests]
-        # Usually no claim is recorded, so all are judged as first claims and added in one batch. Only those whose key
+        # Usually there is no record, so all are judged as first copies and added in one batch. Only those whose key
         # exists are read and judged again.
         results = [judge_copy(None, request) for request in requests]
-        entries = [(key, result.claim.value()) for key, result in zip(keys, results, strict=True)]
+        entries = [(key, result.record.value()) for key, result in zip(keys, results, strict=True)]
         added = store.add_many(entries, _KEEP_S)
         with store.session() as kv:
             for at, is_added in enumerate(added):
                 if not is_added:
-                    results[at] = _claim_again(kv, keys[at], requests[at])
+                    results[at] = _judge_again(kv, keys[at], requests[at])
         return results
 
     def withdraw(self, requests: Sequence[DedupRequest]) -> None:
-        """Replace claims by a record that supersedes nothing and marks the next copy. Needs `has_store`. Raises as `claim`."""
+        """Make records supersede nothing and mark the next copy. Needs `has_store`. Raises a store error."""
         store = self._store
         assert store is not None
         # No copy has this bare prefix as its root, so the record supersedes none. The doubt marks the next as a repeat.
@@ -325,25 +324,25 @@ class Deduplicator:
         store.set_many([(store.key("copies", dedup_key(request)), withdrawn) for request in requests], _KEEP_S)
 
 
-def _claim_again(kv: AtomicKvStore, key: str, request: DedupRequest) -> DedupResult:
-    """Claim a message that already has a claim. A malformed one is overwritten."""
+def _judge_again(kv: AtomicKvStore, key: str, request: DedupRequest) -> DedupResult:
+    """Judge a copy of a message that already has a record. A malformed one is overwritten."""
     for _ in range(_TRIES_MAX):
         (value,) = kv.get_many([key])
-        recorded = None if value is None else _parse_claim(value)
+        recorded = None if value is None else _parse_record(value)
         result = judge_copy(recorded, request)
         # A result that names another copy says that this one is superseded, and then there is nothing to write.
-        if result.claim.copy != request.copy or kv.compare_and_set(key, value, result.claim.value(), _KEEP_S):
+        if result.record.copy != request.copy or kv.compare_and_set(key, value, result.record.value(), _KEEP_S):
             return result
-    raise StoreUnavailable(f"other processes keep claiming the same message ({key[-80:]}); the claim will be retried")
+    raise StoreUnavailable(f"other processes keep taking the same message ({key[-80:]}); the check will be retried")
 
 
-def _parse_claim(value: bytes) -> DedupRecord | None:
+def _parse_record(value: bytes) -> DedupRecord | None:
     copy = parse_copy_id(value.removesuffix(_IN_DOUBT).decode("latin-1"))
     return None if copy is None else DedupRecord(copy, value.endswith(_IN_DOUBT))
 
 
 def dedup_key(request: DedupRequest) -> str:
-    """Return the name under which a delivery is claimed.
+    """Return the name of the dedup record of a delivery.
 
     ``mail:7f3a:0:0:60e4bec8e349`` has the queue, the task id, the retries, the nesting of replaced tasks and the root.
     """

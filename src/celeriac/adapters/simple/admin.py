@@ -1,12 +1,8 @@
 """The administration of a `SimpleBroker`, through the same hooks that deliver its messages.
 
-The *system* is the queueing service, such as SQS, and the *hooks* are the methods that its adapter implements. A queue
-of the app consists of one or more queues of the system, its *sources*: with ``priority_queues``, these are
-``NAME.high``, ``NAME`` and ``NAME.low``.
-
-Messages that did not succeed are kept in two places. *Failures* are in the state store, if there is a suitable one.
-*Letters* are messages in two queues of the system: dead letters in `DEAD_QUEUE`, and those that wait for a worker that
-knows their task in `PARKED_QUEUE`.
+Messages that did not succeed are kept in two ways. Failures are in the state store, if there is a suitable one. Letters
+are messages in two queues of the system: dead letters in `DEAD_QUEUE`, and those that wait for a worker that knows
+their task in `PARKED_QUEUE`.
 """
 # ruff: noqa: SLF001 - this class is part of SimpleBroker and calls its hooks
 
@@ -45,7 +41,7 @@ class AdministeredBroker(Protocol):
     def _listed_name(self, queue: str) -> str: ...
     def _sources(self, queue: str) -> tuple[str, ...]: ...
     def _outgoing(self, envelope: Envelope) -> tuple[str, QueueItem]: ...
-    def _delivered(self, queue: str) -> list[Envelope]: ...
+    def _delivered_envelopes(self, queue: str) -> list[Envelope]: ...
     def _purge_undelivered(self, queue: str) -> int: ...
     def _wake(self) -> None: ...
 
@@ -105,7 +101,7 @@ class SimpleAdmin(BrokerAdmin):
         if broker.traits.depth_counts_all:
             claimed = sum(count.claimed for count in counts)
         else:
-            claimed = len(broker._delivered(queue))
+            claimed = len(broker._delivered_envelopes(queue))
 
         are_parked = [letter.parked for letter in letters if letter.message.queue == queue]
         return Depth(
@@ -130,7 +126,7 @@ class SimpleAdmin(BrokerAdmin):
                     stored = broker._peek(source, limit) or ()
                     found += [_peeked(decode_envelope(data, queue), "ready") for data in stored]
         if state in {None, "claimed"}:
-            found += [_peeked(envelope, "claimed") for envelope in broker._delivered(queue)]
+            found += [_peeked(envelope, "claimed") for envelope in broker._delivered_envelopes(queue)]
         return found[:limit]
 
     def purge(self, queue: str) -> int:

@@ -315,7 +315,7 @@ def test_what_a_policy_leaves_of_dead_letters_without_a_worker(vhost, open_broke
     for delivery in broker.take(["q"], len(ids), 10):
         with suppress(BrokerUnavailable):  # a refused message stays held
             broker.settle([Settlement(delivery.receipt, Bury("why", parked=queue == PARKED))])
-    held = [one.message.id for one in broker.held()]
+    held = [one.message.id for one in broker.unacked()]
     if "expires" in definition:
         eventually(lambda: queue not in vhost.names(), 20)
 
@@ -367,6 +367,18 @@ def test_a_task_that_meets_a_full_delay_queue_arrives_within_minutes(vhost, open
     eventually(have_arrived, 240)
     print(f"seconds late: {late_s}")
     assert max(late_s) < 240
+
+
+def test_a_task_that_a_full_delay_queue_refuses_goes_to_its_task_queue(vhost, open_broker):
+    set_policy(vhost, {"max-length": 1}, "^celery_delayed_celeriac_")
+    declare_delays(vhost)
+    broker = open_broker(vhost.url())
+
+    def has_overflowed() -> bool:
+        broker.publish([Message("a", "t", "q", b"{}", b"[]", eta_at=time.time() + 600)])
+        return bool(vhost.look("q"))
+
+    eventually(has_overflowed, 30)
 
 
 def test_a_full_parked_queue_neither_drops_nor_doubles_a_task(vhost: Vhost, open_broker: Callable[..., AmqpBroker]):

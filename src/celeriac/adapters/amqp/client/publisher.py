@@ -1,9 +1,10 @@
 """Publishing with publisher confirms, so that the caller learns the outcome of each message.
 
-The server numbers the messages of a channel from 1, and confirms each by that number, its *tag*. A negative confirm, or
-*nack*, means that a queue has refused the message. A message that reaches no queue is *returned* to the publisher, and
-then confirmed. The *window* is the number of messages of one call that may be unconfirmed at a time. A long call writes
-at most half a window at once, and goes on as soon as no more than half a window is unconfirmed.
+The server numbers the messages of a channel from 1, and confirms each by that number, its *confirm tag*. A negative
+confirm, or *nack*, means that a queue has refused the message. A message that reaches no queue is *returned* to the
+publisher, and then confirmed. The *confirm window* is the number of messages of one call that may be unconfirmed at a
+time. A long call writes at most half a window at once, and goes on as soon as no more than half a window is
+unconfirmed.
 
 Objects that use the same server share a publisher through a process-wide registry. A broker registers its publisher, whose
 connection it keeps alive, so that the result backend needs no connection of its own for sending.
@@ -39,7 +40,7 @@ _WRITE_BYTES = 1 << 17
 _RECENT_USE_S = 0.02
 _STALLED_CHANNELS_MAX = 3
 """After this many channels in a row without a confirm, the connection is replaced too. Behind a load balancer, that is
-the only way to reach another node of the cluster.
+the only way to reach another server of the cluster.
 """
 _BLOCKED_PROBE_S = 1.0
 
@@ -99,7 +100,7 @@ class _Batch:
 
 
 class _ConfirmChannel:
-    """A channel in confirm mode and its unconfirmed messages. The publisher's lock guards the attributes."""
+    """A channel in confirm mode and its unconfirmed messages. The publisher's lock protects the attributes."""
 
     channel: AmqpChannel
 
@@ -122,7 +123,7 @@ class AmqpPublisher:
     def __init__(self, connection: SharedAmqpConnection) -> None:
         self.connection = connection
         self.publish_unconfirmed: Callable[[Sequence[Outgoing]], None] | None = None
-        """Set if the connection has an `UnconfirmedPublisher`, which its owner flushes before it closes."""
+        """Set if the connection has an `UnconfirmedPublisher`, which the broker flushes before it closes."""
         self._reset_state()
         _publishers.add(self)
 
@@ -130,7 +131,7 @@ class AmqpPublisher:
         self._order = self.connection.new_lock()
         """Held while messages are numbered and written, so that both orders match."""
         self._lock = threading.RLock()
-        """Guards the attributes below and the counters of batches. Held only briefly."""
+        """Protects the attributes below and the counters of batches. Held only briefly."""
         self._channel: _ConfirmChannel | None = None
         """The channel for new calls."""
         self._stalled_channels = 0
@@ -447,7 +448,7 @@ def _nacked_error(peer: str, batch: _Batch) -> StoreUnavailable:
     destination = describe_destination(batch.items[min(batch.nacked)])
     made = Nacked(
         f"{peer} did not accept {len(batch.nacked)} of {len(batch.items)} messages ({destination}): the queue is full "
-        "(max-length with reject-publish), or the node that hosts it is unavailable; try again later"
+        "(max-length with reject-publish), or the server that hosts it is unavailable; try again later"
     )
     made.nacked = tuple(batch.nacked)
     made.unsent = (*batch.nacked, *batch.returned)

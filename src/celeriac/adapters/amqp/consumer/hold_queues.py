@@ -1,14 +1,13 @@
 """A node's hold queues: one for each task queue from which it has held a delivery for a long time.
 
-RabbitMQ limits how long a consumer may hold a delivery. A node therefore replaces an old delivery with a copy in a
-*hold queue*, which only this node consumes (`celeriac.adapters.amqp.consumer.relay`).
+RabbitMQ limits how long a consumer may hold a delivery. A node therefore relays an old delivery to a hold queue
+(`celeriac.adapters.amqp.consumer.relay`).
 
 Hold queues are durable, so they survive a server restart. They have a short time to live, after which the server
 forwards their messages to the task queue, so a dead node's work is available again within that time. If the time is
-long enough, the last two seconds are spent in the *front queue*, from which busy nodes fetch a message ahead of their
-backlog (`celeriac.adapters.amqp.consumer.front_queues`).
+long enough, the last two seconds are spent in the front queue (`celeriac.adapters.amqp.consumer.front_queues`).
 
-A *feed* (`QueueFeed`) is the state of this process's consumption from one queue. In the feed of a hold queue, `source`
+In the feed of a hold queue, `source`
 is the name of that hold queue.
 """
 
@@ -40,7 +39,7 @@ _LEADER_S = 1.0
 _LEADER_MAX_S = 16.0
 """The initial and the maximum time that a new hold queue may take to accept a consumer."""
 _DELETE_S = 1.5
-"""The timeout of each step of `delete_queues`."""
+"""The timeout of each request of `delete_queues`."""
 
 
 class HoldQueues:
@@ -91,9 +90,9 @@ class HoldQueues:
         """Record that messages for these hold queues were not confirmed, so that they are checked before reuse."""
         self._doubtful |= names
 
-    def ensure_queue(self, held: UnackedDelivery) -> bool:
+    def ensure_queue(self, unacked: UnackedDelivery) -> bool:
         """Return whether a hold queue is available for the delivery, creating it if necessary. Raises StoreUnavailable."""
-        task_feed = held.consumer.feed
+        task_feed = unacked.consumer.feed
         task_queue = task_feed.task_queue
         # The first call decides whether the hold queue forwards to the front queue. It does if the time to live is long
         # enough to be split, and the front queue is usable at that moment.
