@@ -173,7 +173,7 @@ def shared(self):
 @app.task(limits=[BUDGET])
 def ask(account, tokens, hold_s=0):
     if hold_s:
-        BUDGET.hold(hold_s)
+        BUDGET.cooldown(hold_s)
     effect(f"ask {account}")
 
 
