@@ -519,14 +519,14 @@ def test_a_full_or_polling_consumer_sweeps_only_when_a_probe_sees_a_lease_end(st
         sent = store.send("q4", lane="order:a", ordered=True)
         eventually(lambda: quiet.has(sent))
         assert not broker.wakeups.is_claiming()
-    broker.wakeups._probe_holds_until = 0
+    broker.wakeups._probe_valid_until = 0
     broker.sweep()
     probe = SqlProbe(broker)
     broker.sweep()
     assert probe.requests == []
     store.send("elsewhere")
     assert store.open(lease_s=0.001).take(["elsewhere"], 1, 0)
-    broker.wakeups._probe_holds_until = 0
+    broker.wakeups._probe_valid_until = 0
     eventually(broker.sweep)
 
 
