@@ -122,7 +122,7 @@ def test_a_survey_that_times_out_does_not_hide_the_commit_before_it(open_broker,
     broker.publish(messages(["q001", "q001"]))
     (first,) = broker.take(QUEUES, 1, 0)
     with monkeypatch.context() as patch:
-        patch.setattr("celeriac.adapters.redis.claims.STEP_S", 0.5)
+        patch.setattr("celeriac.adapters.redis.claims.SETTLE_S", 0.5)
         patch.setattr(broker._surveyed_queues, "_packed_commands", b"BLPOP nothing 0\r\n")
         settled = broker.settle([Settlement(first.receipt, Ack())], ClaimRequest(QUEUES, 10))
         assert (len(settled.deliveries), settled.stale) == (1, ())
