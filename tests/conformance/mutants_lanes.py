@@ -35,7 +35,7 @@ class GivesBackNoTurn(Broker):
 
 @caught_by(
     "test_delayed_and_revived_messages_wait_in_their_lane",
-    "test_skipped_lanes_are_left_to_other_owners_until_the_set_is_replaced",
+    "test_skipped_lanes_are_left_to_other_owners_until_they_are_reopened",
 )
 class SkipsNoLane(Broker):
     def __init__(self, url, options):

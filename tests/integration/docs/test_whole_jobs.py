@@ -319,12 +319,12 @@ from django.db import transaction
 
 from billing.customers import change_timezone, pause, resume, sign_up
 from billing.models import Charge
-from celeriac._core.model.times.clock import SystemClock
+from celeriac._core.model.times.clock import CallerClock
 from celeriac.testing import Sandbox
 from mysite import app
 
 def days_ago(days):
-    return mock.patch.object(SystemClock, "wall", return_value=time.time() - days * 86400)
+    return mock.patch.object(CallerClock, "wall", return_value=time.time() - days * 86400)
 
 def charge(name, made_at, cents=1):
     Charge.objects.create(customer_id=name, made_at=made_at, cents=cents)

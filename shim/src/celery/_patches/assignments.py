@@ -16,7 +16,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac.worker.bootsteps.controller import WorkController
 
 
 def _with_events(worker: Any, **fields: Any) -> Any:
@@ -93,6 +92,9 @@ def _value_in_effect(worker: Any, name: str) -> Any:
 
 def _unassigned(worker: Any, name: str) -> Any:
     """Return what the attribute of Celeriac's worker computes, whatever the instance or a subclass has under its name."""
+    # Imported lazily, because importing that module loads the patches that use this one.
+    from celeriac.worker.bootsteps.controller import WorkController
+
     return vars(WorkController)[name].__get__(worker)
 
 
