@@ -1,7 +1,9 @@
 """Keeping the pause of an entry whose name changes with a deploy.
 
-An entry without a name of its own is named after its task, and stored changes belong to a name. So a change also records
-what identifies the entry otherwise. A new entry with the schedule of one that has gone is taken to be that one.
+An entry without a name of its own is named after its task, and stored changes belong to a name. Renaming the task
+``shop.report`` to ``reports.daily`` would thus start an entry that an operator has paused. So a change also records the
+entry's origin: a fingerprint of its schedule, and the names of the other entries that have the same one. A new entry
+with the fingerprint of one that has gone is taken to be that one, unless it was among those other entries.
 """
 
 from __future__ import annotations
@@ -59,7 +61,9 @@ def carry_over_pauses(store: ScheduleStore, declared: Mapping[str, Any]) -> None
         if fields:
             text = "Periodic task %r is no longer in the code; its stored changes (%s) are kept for a rollback"
             log.warning(text, name, ", ".join(fields), extra={"action": "beat.renamed"})
-    # An entry that a later deploy adds has nothing to do with these. Their rows stay for schedulers with the old code.
+
+    # The origins are deleted, so that an entry from a later deploy inherits nothing. The stored changes stay, for
+    # schedulers with the old code.
     store.origins.update(gone, lambda _name, _row: None)
 
 

@@ -76,7 +76,7 @@ class UncommittedSends:
             event.remove(Session, "after_commit", self._after_session_commit)
 
     def _after_session_commit(self, session: Session) -> None:
-        """Count the commit of a session that is bound to a connection, which a test rolls back at its end."""
+        """Treat a session's commit as real, although a test has bound it to a connection that it will roll back."""
         if session.in_nested_transaction():
             return
         for send in self._sends_on(session.bind):

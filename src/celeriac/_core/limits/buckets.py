@@ -36,7 +36,7 @@ _LATE_S = 0.05
 RARE_S = 2.0
 """A token that closes its bucket for this long is too valuable to lose.
 
-A node keeps a slot free while it asks for one, and gives it back if no job uses it.
+A node keeps a slot free while it asks for such a token, and gives the token back if no job uses it.
 """
 RESERVE_SHARE = 0.5
 """A reserve is granted only while at most this share of the permits is taken, by all nodes together."""

@@ -1,4 +1,4 @@
-"""Log records about tasks: one constant format string per event, plus structured fields.
+"""Log records about tasks: constant format strings, plus structured fields.
 
 Every record has ``action`` (a stable name, such as ``task.succeeded``) and ``data`` (the fields). Values are formatted
 only if the level is enabled. A logging error never affects the task.

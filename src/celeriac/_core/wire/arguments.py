@@ -3,8 +3,9 @@
 The caller dumps the arguments, and the worker loads them. With pickle nothing is checked or converted. A task whose
 annotations name only JSON's own types has no overhead, either when it is called or when it runs.
 
-Annotations are often wrong, so a value that does not fit usually passes unchanged. It is refused only if its codec is
-*enforced*, which is the case if the annotation determines a model.
+Annotations are often wrong, so a value that does not fit usually passes unchanged. It is refused if its codec is
+*enforced*, which is the case if the annotation determines a model. A sender also refuses a value that holds a model
+and does not fit an annotation that names models.
 
 `TaskModels` does this for every task. `with_pydantic_validation` implements Celery's task option ``pydantic=True``.
 """
@@ -255,7 +256,7 @@ class TaskModels:
         if self._is_meant_for_later_parameter(args):
             return True
         # A shift does no harm if no value would be converted, and is not assumed of a complete call that fits. Any
-        # other call counts as shifted if its values would fit further to the right.
+        # other call counts as shifted if its values would fit the parameters at another of the possible shifts.
         if not self._changes_a_type(args) or (not missing and self._fits(args, 0)):
             return False
         return any(self._fits(args, shift) for shift in shifts if shift)

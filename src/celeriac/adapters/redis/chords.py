@@ -4,8 +4,8 @@ The last header task moves the results to a Celeriac key, so that a repeated run
 Celery the chord is then marked as dispatched, just as if it had done that itself. A chord that has failed stays in
 Celery's keys, so that any worker can count a retried task.
 
-The keys of a chord consist of the key of its group and one of `_SUFFIXES`. A counted task is a member of a set, in the
-form ``TASK_ID:SCORE``. Its *score* is its index in the header, or "+inf" if it has none, and its entry is its encoded
+Each key of a chord begins with the key of its group, and most end in one of `_SUFFIXES`. A set has each counted task in
+the form ``TASK_ID:SCORE``. Its *score* is its index in the header, or "+inf" if it has none, and its entry is its encoded
 result. While a failed chord is resumable, its size is increased by one, so that no worker completes it again
 (`celeriac.adapters.base.chords`).
 """
@@ -205,8 +205,8 @@ class RedisChordStore(ChordStore):
         failures = dict(zip(fields[::2], fields[1::2], strict=True))
         # In a resumable chord, this further field of the hash names the member that has completed the chord.
         completed_by = failures.pop(b"completed_by", None)
-        # `extra` counts the tasks in `added`, one if it is resumable, and the tasks that Celery has added without their
-        # ids.
+        # `extra` is the sum of the tasks in `added`, one if the chord is resumable, and the tasks that Celery has added
+        # without their ids.
         unnamed = int(extra or 0) - len(added) - (completed_by is not None)
         return StoredChord(
             header=self._read_header(group_id, size_key, int(size) + unnamed),

@@ -11,10 +11,10 @@ repairs lanes, and removes expired cancellations, reply lists and dead letters.
 
 | Case | What happens | Why |
 |---|---|---|
-| Usually | A sweep every `_PAUSE_S`, or `_SWEEPS_PER_LEASE` in a short lease. | A lost timer or wakeup delays little. |
+| Usually | A sweep every `_PAUSE_S`, and `_SWEEPS_PER_LEASE` at least. | A lost timer or wakeup delays little. |
 | A lease or a delay ends sooner | The next sweep is at that moment. | Its messages do not wait for a pause. |
 | A sweep fails or finds work | The next one is after `_BUSY_PAUSE_S`. | Recovery does not stall. |
-| Another server can take over | Every pause is `_BUSY_PAUSE_S`. | A failover is noticed quickly. |
+| Another server can take over | A pause is `_BUSY_PAUSE_S`, or `_FAILOVER_REST_S` in a rest. | A failover shows soon. |
 | The only worker is idle | It *rests*: it skips its sweeps for less than a lease. | Idling costs few requests. |
 | The program runs no node | Its `take` sweeps every `_SWEEP_IN_TAKE_EACH_S`. | Nothing else would. |
 | Another process is the janitor | All others together try `_TAKEOVERS_PER_S` times a second. | A fleet costs little. |

@@ -184,7 +184,7 @@ class ScanBounds:
         """The mark of the last check, whether or not that led to a survey."""
         self._claims_at_mark = self.claims
         self._watched: tuple[int | None, float, int] = (None, 0.0, 0)
-        """A transaction id, with the time and `claims` from which on snapshots that precede it count as old."""
+        """A transaction id, and the time and `claims` when it was seen. The age of earlier snapshots counts from there."""
 
     def _text(self, statement: str) -> sa.TextClause:
         return sa.text(statement.format_map(self._names))

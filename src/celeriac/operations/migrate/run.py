@@ -204,7 +204,7 @@ class StoreMove:
         return survey
 
     def run(self, on_copied: Callable[[str, int], object]) -> Survey:
-        """Mark the stores and copy. The move is complete if the source has not changed meanwhile.
+        """Mark the stores and copy. The move is complete if nothing conflicts and the source has not changed meanwhile.
 
         Args:
             on_copied: Called after each batch, with the noun of its kind and its size.

@@ -2,7 +2,7 @@
 
 `details.py` finds all that is known about one id, and revokes it. It reads the stored state through `results.py`, and
 asks the worker of a running task through `running.py`. `revoked_states.py` decides when a revoked call gets its state.
-`durable.py` lists the durable tasks that have not finished.
+`durable.py` retries a failed durable task from a step.
 
 The tasks of one tenant are spread over the queues, the workers, the journals, the failures and the history.
 `listing.py` reads each of these with the same filter, and `revoking.py` revokes what it finds (ADR 102).

@@ -46,7 +46,7 @@ class RevokeIds(BulkAction):
 class RevokeMatching(BulkAction):
     """Revokes the running tasks that match a filter. With `terminate`, it also stops them.
 
-    The tasks that match in a queue are deleted from it instead, which stores no revocation for each.
+    It leaves waiting tasks alone. The action that deletes those from their queue needs no revocation for each.
     """
 
     def __init__(self, tasks: TaskOperations, task_list: TaskList, selection: TaskFilter, *, terminate: bool) -> None:
@@ -62,7 +62,7 @@ class RevokeMatching(BulkAction):
     def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         """Carry out one page."""
         until_at, page_cursor = decode_cursor(cursor, tuple[float, str | None])
-        # The pages of running tasks are numbered, and would shift as their tasks end.
+        # The pages of running tasks are numbered, and would shift as their tasks end, so each is as large as possible.
         page = self._task_list.page("running", self._selection, limit=LISTED_MAX, cursor=page_cursor)
         earlier = [task for task in page.tasks if (created_at(task.id) or task.at or 0) <= until_at]
         ids = [task.id for task in earlier if task.state != REVOKED]

@@ -72,7 +72,7 @@ class ReplyCache:
         self._wanted = wanted
         self._expires_s = expires_s
         self._records: OrderedDict[str, tuple[Record, float]] = OrderedDict()
-        """Records with their arrival times, oldest first."""
+        """Records with their arrival times, oldest first, except that `_evict` moves a wanted one to the end."""
         self._bytes = 0
         self._dropped: OrderedDict[str, None] = OrderedDict()
         self._warnings = LogThrottle(1, _WARN_INTERVAL_S)
@@ -233,7 +233,7 @@ class RpcResultListener:
         self._reached_until = 0.0
         """The monotonic time until which the queue is known to exist. To *reach* the queue is to declare it.
 
-        It is 0 only if the queue has never been declared. If the queue may be gone, this is set to a past time instead.
+        It is 0 until the queue is declared, and after `close`. If the queue may be gone, it is a past time instead.
         """
         self._poll_at = 0.0
         """When to next check, before a task is sent, that the connection is alive."""
