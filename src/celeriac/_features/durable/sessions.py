@@ -67,9 +67,9 @@ class SessionCheck:
         users: list[object] = [current_caller()]
         if is_wait:
             users += self.steps_that_raised
-        for resource, transaction in self._open_for(*users):
-            if is_in_begin_block(resource) or _has_changes(resource, transaction):
-                return _describe(resource)
+        for db_resource, transaction in self._open_for(*users):
+            if is_in_begin_block(db_resource) or _has_changes(db_resource, transaction):
+                return _describe(db_resource)
         return None
 
     def uncommitted_by(self, step: object) -> str | None:
@@ -79,21 +79,21 @@ class SessionCheck:
         checked again at the caller's next durable call.
         """
         caller = current_caller()
-        for resource, transaction in self._open_for(step, caller):
-            if _has_changes(resource, transaction):
-                return _describe(resource)
+        for db_resource, transaction in self._open_for(step, caller):
+            if _has_changes(db_resource, transaction):
+                return _describe(db_resource)
             transaction.users.add(caller)
         return None
 
-    def note_begin(self, resource: Any) -> None:
+    def note_begin(self, db_resource: Any) -> None:
         """Record that the caller has begun a transaction."""
-        self._transactions[resource] = _Transaction()
-        self.note_use(resource, is_write=False)
+        self._transactions[db_resource] = _Transaction()
+        self.note_use(db_resource, is_write=False)
 
-    def note_use(self, resource: Any, *, is_write: bool) -> None:
+    def note_use(self, db_resource: Any, *, is_write: bool) -> None:
         """Record that the caller has used a transaction."""
-        if self._counts_earlier or resource in self._transactions:
-            transaction = self._transactions.setdefault(resource, _Transaction())
+        if self._counts_earlier or db_resource in self._transactions:
+            transaction = self._transactions.setdefault(db_resource, _Transaction())
             transaction.users.add(running_step.get() or current_caller())
             transaction.has_written |= is_write
 
@@ -111,25 +111,25 @@ class SessionCheck:
     def _open_for(self, *users: object) -> Iterator[tuple[Any, _Transaction]]:
         """Yield the resources that are in a transaction which one of these steps or callers has used."""
         for reference in self._transactions.keyrefs():  # a copy, because other threads may add to it
-            if (resource := reference()) is not None:
-                transaction = self._transactions[resource]
-                if not transaction.users.isdisjoint(users) and resource.in_transaction():
-                    yield resource, transaction
+            if (db_resource := reference()) is not None:
+                transaction = self._transactions[db_resource]
+                if not transaction.users.isdisjoint(users) and db_resource.in_transaction():
+                    yield db_resource, transaction
 
 
-def _is_session(resource: Any) -> bool:
-    return hasattr(resource, "identity_map")
+def _is_session(db_resource: Any) -> bool:
+    return hasattr(db_resource, "identity_map")
 
 
-def _describe(resource: Any) -> str:
-    noun = "session" if _is_session(resource) else "connection"
+def _describe(db_resource: Any) -> str:
+    noun = "session" if _is_session(db_resource) else "connection"
     return f"the transaction of a SQLAlchemy {noun}"
 
 
-def _has_changes(resource: Any, transaction: _Transaction) -> bool:
+def _has_changes(db_resource: Any, transaction: _Transaction) -> bool:
     if transaction.has_written:
         return True
-    return _is_session(resource) and has_unflushed_changes(resource)
+    return _is_session(db_resource) and has_unflushed_changes(db_resource)
 
 
 def _current_check() -> SessionCheck | None:
