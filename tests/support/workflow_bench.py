@@ -123,7 +123,7 @@ class Bench:
                 made = functools.reduce(operator.or_, parts)
             else:
                 made = chain(parts)
-        return made if is_empty(made.node) else self._with_callbacks(made, node)
+        return made if is_empty(made.expression) else self._with_callbacks(made, node)
 
     def _task(self, leaf):
         number, tasks = leaf.number, self.app.tasks

@@ -25,7 +25,7 @@ def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
         click.option("--since", type=cli_params.SINCE, help="Only failures since then: 15m, 2h, 7d, or an ISO time."),
         click.option("--until", "--before", "until", type=cli_params.SINCE, help="Only failures up to then."),
         match_option(),
-        click.option("--dead", is_flag=True, help="Only dead letters."),
+        click.option("--dead", is_flag=True, help="Only dead letters, or with --parked both kinds."),
         click.option("--parked", is_flag=True, help="Only parked tasks, which no other option selects."),
     )):  # fmt: skip
         command = option(command)
@@ -34,7 +34,9 @@ def filter_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 def selection_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the parameters that `selected_failures` takes: `ids`, `wanted` and `everything`."""
-    command = click.option("--all", "everything", is_flag=True, help="All but parked tasks.")(command)
+    command = click.option("--all", "everything", is_flag=True, help="All, except that parked tasks need --parked.")(
+        command
+    )
     return click.argument("ids", nargs=-1, metavar="[ID]... | -")(filter_options(command))
 
 

@@ -89,6 +89,12 @@ def test_a_broker_without_failures_lists_and_retries_the_other_kinds(tmp_path, c
         printed = run(app, capsys, "failures")
         assert "does not keep failures" in printed.err
         assert "1 task in 1 group" in printed.out
+        assert "does not keep failures" in app.operations.failures.groups().why_no_failures
+
+        both = app.operations.failures.groups(FailureFilter(dead=True, parked=True)).groups
+        assert {(group.example_id, group.parked) for group in both} == {("parked-1", True), ("dead-1", False)}
+        assert ", parked" in run(app, capsys, "failures --parked").out
+
         assert run(app, capsys, "failures list --ids").out.split() == ["dead-1"]
         assert run(app, capsys, "failures list --ids --parked").out.split() == ["parked-1"]
 

@@ -201,7 +201,9 @@ def show_failure_groups(display: Display, groups: Iterable[FailureGroup]) -> Non
         error = group.error
         first, last = (format_duration(display.now - at) for at in (group.first_at, group.last_at))
         text = Text.assemble((f"{group.count:>7,}  {'various errors, such as ' * group.is_mixed}{group.task}", "bold"))
-        text.append(f"  group {group.id}{'' if group.failed else ', dead letters'}", style="dim")
+        text.append(f"  group {group.id}", style="dim")
+        if not group.failed:
+            text.append(", parked" if group.parked else ", dead letters", style="dim")
 
         on_worker = error.worker and f" on {one_line(error.worker)}"
         raised = ": ".join(filter(None, (error.exception, error.text)))

@@ -41,9 +41,11 @@ class FailureGroup(Struct, frozen=True):
     first_at: float
     last_at: float
     failed: bool
-    """True for failures, and False for dead letters."""
+    """True for failures, and False for dead letters and parked tasks."""
     is_mixed: bool = False
     """Whether this group collects the errors beyond `GROUPS_MAX`. `task` and `error` then describe only the example."""
+    parked: bool = False
+    """Whether its members are parked tasks."""
 
 
 class FailurePage(Struct, frozen=True):
