@@ -75,6 +75,7 @@ def failure_group_to_dict(group: FailureGroup) -> dict[str, Any]:
         "last": _format_time(group.last_at),
         "example": {"id": group.example_id, "text": group.error.text, "worker": group.error.worker},
         "failed": group.failed,
+        "parked": group.parked,
         "mixed": group.is_mixed,
     }
 
