@@ -243,7 +243,7 @@ def test_the_graph_of_a_large_chord_folds_its_members_and_that_of_a_failed_chain
         ("tasks/revoke", b"{}", "ids", 400),
         ("tasks/revoke", b'{"match": {"tab": "running", "search": " "}}', "search", 400),
         ("queues/delete", b'{"ids": ["a"]}', "ids", 400),
-        ("failures/delete", b'{"match": {"parked": true, "error": "KeyError"}}', "match", 400),
+        ("failures/delete", b'{"match": {"parked": true, "error": "KeyError"}}', "parked", 400),
         ("activity?period=1y", None, "period", 400),
         ("task", None, "id", 400),
         ("queues/pause", b"[", "body", 400),

@@ -551,9 +551,9 @@ def test_a_retry_from_a_step_repeats_it_and_the_later_ones_with_the_same_keys(ap
     else:
         body = {"id": result.id, "from_step": "label#2"}
         with serving(console_app(app)) as client:
-            preview = client.post("/api/durable/retry", json={**body, "step": {"dry_run": True}}).json()
+            preview = client.post("/api/durable/retry", json={**body, "page": {"dry_run": True}}).json()
             assert app.operations.tasks.journal(result.id) == before
-            done = client.post("/api/durable/retry", json={**body, "step": {"cursor": preview["start"]}}).json()
+            done = client.post("/api/durable/retry", json={**body, "page": {"cursor": preview["start"]}}).json()
         warnings = "\n".join(preview["warnings"])
         assert done["count"] == 1
     assert "run again: 'label#2', 'approval', 'ship'" in warnings

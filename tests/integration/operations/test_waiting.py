@@ -361,8 +361,8 @@ def test_the_commands_show_failures_and_share_their_options(app, capsys):
     settle(app, 1, Bury("crashed"))
     titles, row = (line.split() for line in run("queues").splitlines())
     assert (row[titles.index("failed")], row[titles.index("dead")]) == ("3", "1")
-    assert len(json.loads(run("queues --json dead --match tenant=acme"))) == 1
-    assert run("queues -Q other drop --all --yes", 2) == ""
+    assert len(json.loads(run("failures list --json --dead --match tenant=acme"))) == 1
+    assert run("queues -Q other delete celery --all --yes", 2) == ""
     assert json.loads(run("queues pause celery --json")) == [{"queue": "celery", "paused": True}]
     for command in ("failures", "retry --dry-run", "history"):
         assert run(f"{command} --before 1h --json") == run(f"{command} --until 1h --json")

@@ -17,7 +17,7 @@ def dead_letters_are_found_and_revived(stage: Stage, *, letters: int) -> None:
     worker = stage.start("-c", "2")
     eventually(lambda: stage.count("dead") == letters, 10 + 5 * letters)
     assert len(lines(stage.folder / "fatal")) == 3 * letters
-    listed = stage.command_json("failures", "list", "-n", "0")
+    listed = stage.command_json("failures", "list", "--dead", "--parked", "-n", "0")
     assert {letter["id"] for letter in listed} == set(doomed)
     assert all("SIGKILL" in letter["reason"] for letter in listed)
     (match,) = stage.command_json("failures", "list", "--match", "customer-1'")
