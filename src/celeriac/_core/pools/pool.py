@@ -13,8 +13,8 @@ The node reaches a child in three ways:
   without having been reported yet.
 - The `Spawner`, which usually stands for the supervisor, starts children and sends them signals.
 
-A child that runs one job at a time is interrupted with a signal (`PoolFacts.by_signal`). A child with several slots is
-sent a frame that names the job, so that its other jobs go on. `PoolFacts.kills` says that a child is a process of its
+A child that runs one job at a time is interrupted with a signal (`PoolPolicy.by_signal`). A child with several slots is
+sent a frame that names the job, so that its other jobs go on. `PoolPolicy.kills` says that a child is a process of its
 own with one slot, as in the prefork pool, so that a job can be stopped by killing the child. A child that has
 `by_signal` but not `kills` is that of a solo pool, which runs in the worker's main process.
 """
@@ -41,7 +41,6 @@ from celeriac._core.model.calls.policy import (
 )
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.states import SUCCESS
-from celeriac._core.model.stores.facts import PoolFacts
 from celeriac._core.pools.hosts import SOFT_SIGNAL
 from celeriac._core.pools.inspection import InspectedChild
 from celeriac._core.pools.slot_table import SUCCESS_RECORDS, SlotTable
@@ -67,18 +66,11 @@ _ISOLATED_RECORDS = 8
 """The records of a multi-slot child that gets one job at a time. A slot is freed only after its outcome is sent."""
 
 
-def facts_of(pool: PoolPolicy) -> PoolFacts:
-    """Return the facts about the children of a pool."""
-    by_signal = not pool.has_loop and pool.name not in ("threads", *GREEN_POOLS)
-    return PoolFacts(pool.name, pool.slots, pool.kills, by_signal)
-
-
-def records_of(facts: PoolFacts) -> int:
-    """Return the number of slot table records that one child of this kind needs."""
-    slots = facts.slots_per_child
-    if facts.by_signal:
+def records_of(pool: PoolPolicy) -> int:
+    """Return the number of slot table records that one child of a pool needs."""
+    if pool.by_signal:
         return 1 + SUCCESS_RECORDS
-    return slots + extra_slots_max(facts.name, slots, _EXTRA_MIN)
+    return pool.slots + extra_slots_max(pool.name, pool.slots, _EXTRA_MIN)
 
 
 def records_needed(pools: Sequence[PoolPolicy]) -> int:
@@ -96,7 +88,7 @@ def _divide_table(pools: Sequence[PoolPolicy]) -> dict[tuple[str, bool], list[ra
     for pool in pools:
         isolated_max = ISOLATED_CHILDREN_MAX if pool.is_shared else 0
         for alone, children, size in (
-            (False, pool.children_max, records_of(facts_of(pool))),
+            (False, pool.children_max, records_of(pool)),
             (True, isolated_max, _ISOLATED_RECORDS),
         ):
             start = end
@@ -140,23 +132,24 @@ class ChildInfo(Struct, frozen=True, gc=False):
 
 
 class _ChildSlots:
-    """The kind of one child, its index in the spawner, and its records in the slot table.
+    """The pool of one child, its index in the spawner, and its records in the slot table.
 
     It exists from the request for the child until its exit. A child with one slot notes short successes in the slot
     table before it sends them in a `SuccessesFrame`, so the node may learn of a success twice. This class makes sure
     that each is reported only once.
     """
 
-    __slots__ = ("alone", "collected", "count", "facts", "first", "index", "last_sent", "records", "seen")
+    __slots__ = ("alone", "by_signal", "collected", "count", "first", "index", "last_sent", "pool", "records", "seen")
 
-    def __init__(self, facts: PoolFacts, index: int, records: range, *, alone: bool) -> None:
-        self.facts = facts
+    def __init__(self, pool: PoolPolicy, index: int, records: range, *, alone: bool) -> None:
+        self.pool = pool
+        self.by_signal = pool.by_signal  # read in each iteration of the node's loop
         self.index = index
         self.alone = alone
 
         self.first = records.start
         self.records = records
-        self.count = 1 if facts.by_signal else len(records)
+        self.count = 1 if self.by_signal else len(records)
         """The number of records that are slots. A child with one slot notes its successes in the other records."""
 
         self.collected: set[int] = set()
@@ -165,6 +158,11 @@ class _ChildSlots:
         """The successes of the latest frame, which the slot table and the next frame may repeat."""
         self.seen = [0] * self.count
         """The job of each slot that was last reported as started."""
+
+    @property
+    def is_process(self) -> bool:
+        """Whether the child has a process of its own, unlike that of a solo pool."""
+        return self.pool.kills or not self.by_signal
 
     def expand(self, frames: Sequence[FromChild | SuccessesFrame]) -> list[FromChild]:
         """Replace each `SuccessesFrame` with the outcomes that were not reported before."""
@@ -180,7 +178,7 @@ class _ChildSlots:
 
     def collect(self, slot_table: SlotTable) -> list[DoneFrame]:
         """Return the successes in the slot table that were not reported before."""
-        if not self.facts.by_signal:
+        if not self.by_signal:
             return []
         runtimes_s = slot_table.successes(self.first)
         frames = self._unreported(runtimes_s)
@@ -258,7 +256,7 @@ class HostedPool:
         `PoolPolicy.children_max` and `ISOLATED_CHILDREN_MAX`.
         """
         index = next(index for index in itertools.count() if index not in self._children)
-        child_slots = _ChildSlots(facts_of(self._pools[pool]), index, self._free[pool, alone].pop(), alone=alone)
+        child_slots = _ChildSlots(self._pools[pool], index, self._free[pool, alone].pop(), alone=alone)
         self._child_slots[child] = child_slots
         self._children[index] = child
         self._slot_table.wipe(child_slots.first, len(child_slots.records))
@@ -268,7 +266,7 @@ class HostedPool:
 
     def slots(self, child: int) -> int:
         """Return how many jobs the child runs at once."""
-        return self._child_slots[child].facts.slots_per_child
+        return self._child_slots[child].pool.slots
 
     def _limit_recycling(self, pool: str) -> None:
         """Ask the multi-slot children of a pool to stay beyond their limits while half of the pool's room is in use.
@@ -280,7 +278,7 @@ class HostedPool:
         if policy.is_shared:
             is_half_full = 2 * len(self._free[pool, False]) <= policy.children_max
             for child_slots in self._child_slots.values():
-                if child_slots.facts.name == pool:
+                if child_slots.pool.name == pool:
                     self._slot_table.ask_to_stay(child_slots.first, stays=is_half_full)
 
     def adopt(self, spawned: Spawned) -> None:
@@ -292,7 +290,7 @@ class HostedPool:
         with suppress(OSError):  # macOS refuses it if the child has died already, which is reported next
             connection.data.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BUFFER_BYTES)
         self._connections[child] = connection
-        self._child_info[child] = ChildInfo(self._child_slots[child].facts.name, spawned.child, spawned.pid)
+        self._child_info[child] = ChildInfo(self._child_slots[child].pool.name, spawned.child, spawned.pid)
         self.selector.register(connection.data, selectors.EVENT_READ, ("child", child))
 
     def on_ready(self, child: int) -> None:
@@ -363,12 +361,12 @@ class HostedPool:
             return
 
         signum = _signal_of(signal_name)
-        if not child_slots.facts.kills:
+        if not child_slots.pool.kills:
             signum = _signal_in_shared_process(how, signum)
 
-        if not child_slots.facts.by_signal:
+        if not child_slots.by_signal:
             self._send_control(child, InterruptFrame(seq, how, signum))
-            if child_slots.facts.name in GREEN_POOLS:
+            if child_slots.pool.name in GREEN_POOLS:
                 # The child cannot read the frame while a task keeps other greenlets from running. A signal handler can.
                 self.spawner.kill(child_slots.index, SOFT_SIGNAL)
             return
@@ -376,7 +374,7 @@ class HostedPool:
         # The child has a single slot, and gets a signal. A job whose success is only waiting to be sent needs none.
         if seq in self._slot_table.successes(child_slots.first):
             return
-        is_fatal = child_slots.facts.kills and how != "soft"
+        is_fatal = child_slots.pool.kills and how != "soft"
         if is_fatal and self._slot_table.running(child_slots.first)[0] != seq:
             # The job has already ended; do not kill the next one.
             return
@@ -390,9 +388,8 @@ class HostedPool:
         """Kill a child immediately. A `ChildExit` follows."""
         child_slots = self._child_slots.get(child)
         if child_slots is not None:
-            is_process = child_slots.facts.kills or not child_slots.facts.by_signal
             # A child without a process of its own cannot be killed. `ABANDON` has the spawner report it as exited.
-            signum = Signals.SIGKILL if is_process else ABANDON
+            signum = Signals.SIGKILL if child_slots.is_process else ABANDON
             self.spawner.kill(child_slots.index, signum)
 
     def writable(self, child: int) -> None:
@@ -427,12 +424,9 @@ class HostedPool:
                 # A task has written to the child's socket, so nothing after that can be decoded.
                 connection.broken = True
                 self.kill(child)
-        else:
-            facts = self._child_slots[child].facts
-            is_process = facts.kills or not facts.by_signal
-            if is_process:
-                # Killing an exiting process is harmless. One that keeps running has had its sockets closed by a task.
-                self.kill(child)
+        elif self._child_slots[child].is_process:
+            # Killing an exiting process is harmless. One that keeps running has had its sockets closed by a task.
+            self.kill(child)
 
         # The child is exiting; the spawner will report its status.
         self._stop_reading(connection)
@@ -456,8 +450,8 @@ class HostedPool:
         records = range(child_slots.first, child_slots.first + child_slots.count)
         started_at = dict(map(self._slot_table.running, records))
         self._slot_table.wipe(child_slots.first, child_slots.count)
-        self._free[child_slots.facts.name, child_slots.alone].append(child_slots.records)
-        self._limit_recycling(child_slots.facts.name)
+        self._free[child_slots.pool.name, child_slots.alone].append(child_slots.records)
+        self._limit_recycling(child_slots.pool.name)
 
         self._exited.append(child)
         if len(self._exited) > _EXITED_MAX:

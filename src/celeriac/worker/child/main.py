@@ -50,7 +50,6 @@ from celeriac._core.model.runs.task_exit import TerminateExit, TimeLimitExit
 from celeriac._core.pools.custom import BasePool, PoolRunner, perform_in
 from celeriac._core.pools.executor import MakeRunner
 from celeriac._core.pools.hosts import SOFT_SIGNAL, ChildLimits, Sockets
-from celeriac._core.pools.pool import facts_of
 from celeriac._core.pools.prefork import PreforkHost, SlotRef
 from celeriac._core.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac._core.pools.slots import SlotRange
@@ -162,7 +161,7 @@ def run_child(
     policy = next(pool for pool in config.policy.pools if pool.name == position.pool)
     env.preload = preload_of(config, tasks, policy.name)
 
-    if facts_of(policy).by_signal:  # the child runs one job at a time, and the node interrupts that with signals
+    if policy.by_signal:  # the child runs one job at a time, and the node interrupts that with signals
         with _custom_pool(policy, tasks) as custom:
             _serve_prefork(sockets, slot_ref, tasks, env, limits=limits, custom=custom)
     else:
@@ -284,10 +283,9 @@ def _serve_slots(
     on_start: Callable[[], None] = lambda: None,
 ) -> None:
     """Run many jobs at once, in threads, greenlets or coroutines."""
-    facts = facts_of(policy)
     if policy.is_for_batches:
         set_gc_threshold(_BATCH_GC_THRESHOLD)
-    slot_range = SlotRange(*first, facts.slots_per_child)
+    slot_range = SlotRange(*first, policy.slots)
 
     with _custom_pool(policy, tasks) as custom:
         make_runner: MakeRunner = partial(JobSlot, tasks, env)

@@ -15,7 +15,7 @@ import pytest
 from celeriac._core.model.calls.policy import ISOLATED_CHILDREN_MAX, PoolPolicy
 from celeriac._core.model.message import Ack, Message
 from celeriac._core.pools.hosts import SOFT_SIGNAL
-from celeriac._core.pools.pool import ChildInfo, HostedPool, facts_of, records_needed, records_of
+from celeriac._core.pools.pool import ChildInfo, HostedPool, records_needed, records_of
 from celeriac._core.pools.slot_table import RECORD_BYTES, SUCCESS_RECORDS, SUCCESSES_MAX, SlotTable
 from celeriac._core.pools.spawner import Exited, Spawned
 from celeriac._core.wire import ipc
@@ -28,7 +28,7 @@ POOLS = (
     PoolPolicy("threads", slots=8, kills=False),
     PoolPolicy("asyncio", slots=1000, kills=False),
 )
-KINDS = {pool.name: facts_of(pool) for pool in POOLS}
+POOLS_BY_NAME = {pool.name: pool for pool in POOLS}
 
 
 class Paper:
@@ -90,7 +90,9 @@ def test_each_child_has_its_own_slot_table_records(made):
         set(range(own.start, own.stop + SUCCESS_RECORDS * (name == "prefork")))
         for own, (name, _) in zip(assigned, kinds, strict=True)
     ]
-    assert all(alone or len(own) == records_of(KINDS[name]) for own, (name, alone) in zip(taken, kinds, strict=True))
+    assert all(
+        alone or len(own) == records_of(POOLS_BY_NAME[name]) for own, (name, alone) in zip(taken, kinds, strict=True)
+    )
     assert sum(map(len, taken)) == len(set().union(*taken))
     assert max(set().union(*taken)) < marks.records
 

@@ -316,6 +316,11 @@ class PoolPolicy(Struct, frozen=True, gc=False):
         return self.name == "asyncio" or self.is_for_batches
 
     @property
+    def by_signal(self) -> bool:
+        """Whether a child runs one job at a time, and interrupts reach it as signals instead of over its socket."""
+        return not self.has_loop and self.name not in ("threads", *GREEN_POOLS)
+
+    @property
     def is_shared(self) -> bool:
         """Whether several jobs may be in one child. That of a solo pool is the main process, and runs one at a time."""
         return not self.kills and self.name != "solo"

@@ -167,14 +167,3 @@ class BackendFacts(Struct, frozen=True):
     """
     is_movable: bool = False
     """Whether it implements `Backend.transfer`. It is then a `StateBackend` with `sorted` and resumable `chords`."""
-
-
-class PoolFacts(Struct, frozen=True):
-    """The capabilities of a pool."""
-
-    name: str
-    slots_per_child: int
-    kills: bool
-    """Whether a hard time limit can end one task without affecting other running tasks."""
-    by_signal: bool = True
-    """Whether interrupts reach a task as process signals. Otherwise they are sent over the child's socket."""
