@@ -42,7 +42,6 @@ class TimeOrderedIds:
     _BLOCK = 512
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
         self._reset()
 
     def _reset(self) -> None:

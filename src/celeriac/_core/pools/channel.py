@@ -86,12 +86,10 @@ class NodeChannel:
         """Send one frame."""
         self.send(pack(frame))
 
-    def buffer(self, data: bytes) -> bool:
-        """Buffer `data` until the next `send` or `flush`. Return whether the buffer was empty."""
+    def buffer(self, data: bytes) -> None:
+        """Buffer `data` until the next `send` or `flush`."""
         with self._lock:
-            is_first = not self._out
             self._out += data
-            return is_first
 
     def flush(self) -> None:
         """Send the buffered bytes."""
@@ -135,7 +133,7 @@ class NodeChannel:
         except OSError:
             return
 
-    def listen(self, handler: ControlHandler, failed: Callable[[BaseException], None]) -> threading.Thread:
+    def listen(self, handler: ControlHandler, failed: Callable[[BaseException], None]) -> None:
         """Start the control thread, which runs until the node disconnects. Its exceptions are passed to `failed`."""
 
         def target() -> None:
@@ -146,9 +144,7 @@ class NodeChannel:
             except BaseException as exc:  # noqa: BLE001 - a child without a control thread must exit
                 failed(exc)
 
-        thread = threading.Thread(target=target, name="control", daemon=True)
-        thread.start()
-        return thread
+        threading.Thread(target=target, name="control", daemon=True).start()
 
     def _listen(self, handler: ControlHandler) -> None:
         is_readable = self.waiter(self._control)

@@ -196,14 +196,4 @@ def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Perfo
             )
         )
     except Exception:  # noqa: BLE001 - the same again
-        return pack(
-            DoneFrame(
-                seq=job.seq,
-                state="FAILURE",
-                verdict=Bury(reason),
-                runtime_s=0.0,
-                records=(),
-                follow_ups=(),
-                retiring=retiring,
-            )
-        )
+        return pack(DoneFrame(seq=job.seq, state="FAILURE", verdict=Bury(reason), runtime_s=0.0, retiring=retiring))

@@ -196,10 +196,9 @@ class _ChildSlots:
 class _ChildConnection:
     """The node's ends of one child's sockets, with their buffers. It exists from the child's start until its exit."""
 
-    __slots__ = ("broken", "child", "control", "control_out", "data", "out", "pid", "reader", "submitted_bytes")
+    __slots__ = ("broken", "control", "control_out", "data", "out", "pid", "reader", "submitted_bytes")
 
-    def __init__(self, child: int, spawned: Spawned) -> None:
-        self.child = child
+    def __init__(self, spawned: Spawned) -> None:
         self.pid = spawned.pid
         self.data = spawned.data
         self.control = spawned.control
@@ -284,7 +283,7 @@ class HostedPool:
     def adopt(self, spawned: Spawned) -> None:
         """Take over the sockets of a new child."""
         child = self._children[spawned.child]
-        connection = _ChildConnection(child, spawned)
+        connection = _ChildConnection(spawned)
         for sock in (connection.data, connection.control):
             sock.setblocking(False)
         with suppress(OSError):  # macOS refuses it if the child has died already, which is reported next
@@ -333,9 +332,7 @@ class HostedPool:
             self.is_congested = True
             connection.out += memoryview(frame)[sent_bytes:]
             with suppress(KeyError):  # already unregistered: the child is exiting
-                self.selector.modify(
-                    connection.data, selectors.EVENT_READ | selectors.EVENT_WRITE, ("child", connection.child)
-                )
+                self.selector.modify(connection.data, selectors.EVENT_READ | selectors.EVENT_WRITE, ("child", child))
         return True
 
     def recall(self, child: int, seqs: Sequence[int]) -> None:
@@ -399,7 +396,7 @@ class HostedPool:
             return
         self.is_congested = True
         if connection.out and _flush(connection.data, connection.out):
-            self.selector.modify(connection.data, selectors.EVENT_READ, ("child", connection.child))
+            self.selector.modify(connection.data, selectors.EVENT_READ, ("child", child))
         if connection.control_out and _flush(connection.control, connection.control_out):
             self.selector.unregister(connection.control)
 

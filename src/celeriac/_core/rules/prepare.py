@@ -405,10 +405,9 @@ class ArgumentCheck:
 
         if code is not None and is_plain and not code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS):
             defaults = getattr(function, "__defaults__", None) or ()
-            keyword_only = code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
             self._names: tuple[str, ...] = code.co_varnames[self._skip : code.co_argcount]
             self._required = code.co_argcount - len(defaults) - self._skip
-            self._is_plain = self._required >= 0 and not keyword_only and not code.co_posonlyargcount
+            self._is_plain = self._required >= 0 and not code.co_kwonlyargcount and not code.co_posonlyargcount
             if self._is_plain:
                 self.counts = range(self._required, len(self._names) + 1)
 

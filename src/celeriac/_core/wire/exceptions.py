@@ -138,18 +138,14 @@ _ALSO_READ: Mapping[Name, type[BaseException]] = {
     (_CELERY, "BackendStoreError"): errors.BackendError,
 }
 
-
-def _celeriac_exceptions() -> dict[Name, type[BaseException]]:
-    ours: dict[Name, type[BaseException]] = {}
-    for value in vars(errors).values():
-        if isinstance(value, type) and issubclass(value, BaseException) and value.__module__ == OWN_MODULE:
-            ours[OWN_MODULE, value.__name__] = value
-            ours[errors.__name__, value.__name__] = value
-    return ours
-
+_OWN_CLASSES = [
+    value
+    for value in vars(errors).values()
+    if isinstance(value, type) and issubclass(value, BaseException) and value.__module__ == OWN_MODULE
+]
 
 READ_AS: Mapping[Name, type[BaseException]] = {
-    **_celeriac_exceptions(),
+    **{(OWN_MODULE, cls.__name__): cls for cls in _OWN_CLASSES},
     **{name: cls for cls, name in WRITTEN_AS.items()},
     **_ALSO_READ,
 }

@@ -14,9 +14,7 @@ _KEY_SHOWN_MAX = 60
 GENERAL_ADVICE = "pass plain data or choose another serializer"
 
 
-def describe_encode_error(
-    value: Any, error: BaseException, try_encode: Callable[[Any], object], kind: str, root: str = ""
-) -> str:
+def describe_encode_error(value: Any, error: BaseException, try_encode: Callable[[Any], object], kind: str) -> str:
     """Return an error message with the path and type of the element that cannot be encoded, and a fix.
 
     Args:
@@ -24,12 +22,11 @@ def describe_encode_error(
         error: The exception that the encoder raised.
         try_encode: The encoder, which is called on elements of `value`.
         kind: The name of the format, such as ``JSON``.
-        root: The name of `value` in the path, such as ``args``.
     """
     if isinstance(error, RecursionError):
-        path, _ = _find(value, try_encode, root, _NESTED_SHOWN)
+        path, _ = _find(value, try_encode, _NESTED_SHOWN)
         return f"{path or 'the value'} contains itself or is nested too deeply for {kind}; pass flat data"
-    path, part = _find(value, try_encode, root)
+    path, part = _find(value, try_encode)
     prefix = f"{path}: " if path else ""
     if part is None:
         return f"{prefix}{_text(error)}; {GENERAL_ADVICE}"
@@ -58,13 +55,13 @@ def _text(error: BaseException) -> str:
         return type(error).__name__
 
 
-def _find(value: Any, try_encode: Callable[[Any], object], root: str, depth_max: int = _DEPTH_MAX) -> tuple[str, Any]:
+def _find(value: Any, try_encode: Callable[[Any], object], depth_max: int = _DEPTH_MAX) -> tuple[str, Any]:
     """Descend into the first rejected element until one has no rejected children. Return its path and value.
 
     If that element is a dict with a rejected key, the value is that key. It is None if the search has given up after
     `_ELEMENTS_MAX` elements.
     """
-    path = root
+    path = ""
     visited = 0
     for _ in range(depth_max):
         for subpath, child in _children(value):
