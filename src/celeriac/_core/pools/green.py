@@ -180,21 +180,20 @@ class GreenHost(ThreadsHost):
         pool: "gevent" or "eventlet".
     """
 
+    _channel_class = _GreenChannel
+    _channel: _GreenChannel
+
     def __init__(
         self, sockets: Sockets, slot_range: SlotRange, make_runner: MakeRunner, limits: ChildLimits, pool: str
     ) -> None:
         if threading.local not in Shields.__mro__:
             shields.__class__ = _GreenShields
-        self._green_channel = _GreenChannel(sockets)
         super().__init__(sockets, slot_range, make_runner, limits)
         self._executor.make_shield = partial(GreenShield, _call_soon_of(pool))
         self._executor.isolate = partial(_in_new_greenlet, importlib.import_module(pool).spawn, _LoopSwitcher(pool))
         self._raised: set[InterruptFrame] = set()
         """Interrupts that the signal handler has delivered and the control greenlet has not read yet."""
         set_handler(SOFT_SIGNAL, self._on_signal)
-
-    def _connect(self, sockets: Sockets) -> NodeChannel:
-        return self._green_channel
 
     def break_in(self, order: InterruptFrame) -> None:
         """Interrupt one running job."""
@@ -214,7 +213,7 @@ class GreenHost(ThreadsHost):
             return
 
         shield = shields.mine
-        for order in self._green_channel.peek_control():
+        for order in self._channel.peek_control():
             if not isinstance(order, InterruptFrame) or order in self._raised:
                 continue
 

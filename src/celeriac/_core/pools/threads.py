@@ -30,16 +30,14 @@ class ThreadsHost:
         make_runner: Creates the job runner of a thread.
     """
 
+    _channel_class = NodeChannel
+
     def __init__(self, sockets: Sockets, slot_range: SlotRange, make_runner: MakeRunner, limits: ChildLimits) -> None:
-        self._channel = self._connect(sockets)
+        self._channel = self._channel_class(sockets)
         self._registry = SlotRegistry(self._channel, slot_range, limits, self._waits)
         self._executor = ThreadExecutor(self._channel, self._registry, make_runner, slot_range.slots)
         self._wakes_more_soon = False
         """Whether queued jobs still lack a thread. Threads are woken a few at a time, so `serve` then waits briefly."""
-
-    def _connect(self, sockets: Sockets) -> NodeChannel:
-        """Return the channel to the node. The host of the green pools overrides this."""
-        return NodeChannel(sockets)
 
     def serve(self) -> None:
         """Run jobs until the node requests an exit or closes the socket, or a child limit is reached.
