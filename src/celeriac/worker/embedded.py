@@ -186,12 +186,12 @@ class ThreadSpawner:
                 futures.wait([barrier], RECEIVERS_WAIT_S)
             return job_slot.perform(*job)
 
-        host = PreforkHost(sockets, slot_ref, perform, job_slot.break_in, limits)
+        host = PreforkHost(sockets, slot_ref, perform, limits)
         env.on_started = host.keep
         job_slot.waiting = host.waiting
 
         try:
-            host.serve(soft_signal=False)
+            host.serve()
             job_slot.close()
         except OSError:
             pass  # the node is gone

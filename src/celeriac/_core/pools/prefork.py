@@ -29,18 +29,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
 from math import inf
-from types import FrameType
 from typing import NamedTuple
 
 from celeriac._core.engine.settle import ACK
-from celeriac._core.model.errors import SoftTimeLimitExceeded
 from celeriac._core.model.message import Record
 from celeriac._core.model.runs.run import JobResult
 from celeriac._core.model.states import SUCCESS
 from celeriac._core.model.workflows.chords import HeaderResult
 from celeriac._core.pools.blocked_jobs import BlockedJobs, BlockedScope
 from celeriac._core.pools.hosts import (
-    SOFT_SIGNAL,
     ChildLimits,
     Performer,
     SeriesPerformer,
@@ -52,7 +49,6 @@ from celeriac._core.pools.hosts import (
 from celeriac._core.pools.meters import SHORT_S, ProcessMeter
 from celeriac._core.pools.slot_table import SUCCESSES_MAX, SlotTable
 from celeriac._core.system.channels import RECEIVE_NOW, poller_of
-from celeriac._core.system.signals import set_handler
 from celeriac._core.wire.ipc import (
     DoneFrame,
     ExitFrame,
@@ -95,22 +91,13 @@ class PreforkHost:
         sockets: The connection to the node.
         slot_ref: The record in which to publish the running job.
         perform: Runs one job and returns its result.
-        break_in: Raises its argument in the running task body, on the calling thread.
         limits: The number of jobs and the amount of memory after which the child exits to be replaced.
     """
 
-    def __init__(
-        self,
-        sockets: Sockets,
-        slot_ref: SlotRef,
-        perform: Performer,
-        break_in: Callable[[BaseException], None],
-        limits: ChildLimits,
-    ) -> None:
+    def __init__(self, sockets: Sockets, slot_ref: SlotRef, perform: Performer, limits: ChildLimits) -> None:
         self._data, self._control = sockets
         self._slot_table, self._record = slot_ref
         self._perform = perform
-        self._break_in = break_in
         self._limits = limits
         self._is_limited = limits != ChildLimits()
 
@@ -143,16 +130,12 @@ class PreforkHost:
         self.wait_for_jobs = poller_of(self._data)
         """Called with a timeout in milliseconds when no job is queued."""
 
-    def serve(self, *, soft_signal: bool = True, measures: bool = False) -> None:
+    def serve(self, *, measures: bool = False) -> None:
         """Run jobs until the node requests an exit or closes the socket, or a child limit is reached.
 
-        With `soft_signal`, this installs the signal handler for soft time limits. Pass False on a thread other than the
-        main thread, or if the caller has installed its own.
-
-        With `measures`, the outcomes have the CPU time and the memory that the runs have used.
+        The caller arranges for interrupts to reach the running job; see `is_asked_to_stop`. With `measures`, the
+        outcomes have the CPU time and the memory that the runs have used.
         """
-        if soft_signal:
-            set_handler(SOFT_SIGNAL, self._on_soft_signal)
         listener = threading.Thread(target=self._listen, name="control", daemon=True)
         listener.start()
 
@@ -440,7 +423,3 @@ class PreforkHost:
                 self._send(ReturnedFrame(returned_seqs))
             except OSError:
                 return
-
-    def _on_soft_signal(self, _signum: int, _frame: FrameType | None) -> None:
-        if self.is_asked_to_stop():
-            self._break_in(SoftTimeLimitExceeded())

@@ -200,7 +200,7 @@ def serve_in_main(
         return not env.has_blocked_thread
 
     slot = JobSlot(tasks, env, waiting=_no_waiting)
-    host = PreforkHost(sockets, slot_ref, slot.perform, slot.break_in, ChildLimits())
+    host = PreforkHost(sockets, slot_ref, slot.perform, ChildLimits())
     host.plan_series = slot.plan_series
     env.on_started = host.keep
 
@@ -219,7 +219,7 @@ def serve_in_main(
     with _process_signals(config.hostname, env.preload):
         on_start()
         capture_logs(lambda: slot.run)
-        host.serve(soft_signal=False, measures=env.measures)
+        host.serve(measures=env.measures)
     return not env.has_blocked_thread
 
 
@@ -346,7 +346,7 @@ def _serve_prefork(
     """Run one job at a time on the main thread."""
     slot = JobSlot(tasks, env)
     perform = slot.perform if custom is None else partial(perform_in, custom, slot.perform)
-    host = PreforkHost(sockets, slot_ref, perform, slot.break_in, limits)
+    host = PreforkHost(sockets, slot_ref, perform, limits)
     if custom is None:
         host.plan_series = slot.plan_series
     env.on_started = host.keep
@@ -357,6 +357,10 @@ def _serve_prefork(
         # The node then has the same result store as every task, so the child may leave it to the node to add the
         # results of chord members to their chords.
         env.deferred = DeferredParts(host.defer_count)
+
+    def on_soft_signal(_signum: int, _frame: FrameType | None) -> None:
+        if host.is_asked_to_stop():
+            slot.break_in(SoftTimeLimitExceeded())
 
     def on_end(signum: int, _frame: FrameType | None) -> None:
         # A service manager may signal all processes. The main process handles that and lets running tasks finish, so
@@ -373,6 +377,7 @@ def _serve_prefork(
     try:
         with restored_on_reset(_ENDING_SIGNALS), _process_signals(env.run_environment.hostname, env.preload):
             capture_logs(lambda: slot.run)
+            set_handler(SOFT_SIGNAL, on_soft_signal)
             host.serve(measures=env.measures)
     except _Terminating as terminating:
         # The node decides the task's final state when it learns of this death, and the supervisor kills the task's
