@@ -25,8 +25,8 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
+from celeriac._core.execution.green_threads import real_thread_function
 from celeriac._core.model.runs.inspection import LOG_BYTES_MAX, TaskStack
-from celeriac._core.runtime.patching import start_native_thread
 from celeriac._core.system.channels import borrowed, descriptor_pair, receive_message, send_message
 from celeriac._core.system.files import anonymous_file, read_at
 from celeriac._core.system.processes import signal_thread
@@ -95,7 +95,7 @@ class Inspector:
             self._dumps = bool(owns_process and DUMP_SIGNAL)
             if self._dumps:
                 dump_stacks_on_signal(self._fd)
-            start_native_thread(self._serve)
+            real_thread_function("start_new_thread")(self._serve, ())  # it must not use green locks or sockets
             undo.pop_all()
 
     def share_log(self, area: int, seq: int, data: bytes) -> None:

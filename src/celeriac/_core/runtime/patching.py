@@ -120,16 +120,6 @@ def is_patched(pool: str) -> bool:
     return patcher is not None and all(map(patcher.is_monkey_patched, ("socket", "thread")))
 
 
-def start_native_thread(target: Callable[[], None]) -> None:
-    """Start a thread of the operating system, also where threads are greenlets. It must not use green locks or sockets."""
-    start = _thread.start_new_thread
-    if is_patched("gevent"):
-        start = importlib.import_module("gevent.monkey").get_original("_thread", "start_new_thread")
-    elif is_patched("eventlet"):
-        start = importlib.import_module("eventlet.patcher").original("_thread").start_new_thread
-    start(target, ())
-
-
 def require_green_pools(pool: str) -> None:
     """Raise ImproperlyConfigured on a system where a worker cannot run green pools."""
     if not CAN_FORK:
