@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import Struct
 
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.model.stores.urls import mask_url, parse_url
+from celeriac._core.model.stores.urls import Url, mask_url, parse_url
 
 _DEFAULT_TIMEOUT_S = 10.0
 """Applies if `error_mail_timeout_s` is 0, because every wait is bounded."""
@@ -58,16 +58,21 @@ def mail_options(settings: Mapping[str, Any], to_setting: str) -> MailOptions | 
         _check_address(to_setting, address)
     _check_address("error_mail_from", sender)
 
-    server = _parse_server(settings["error_mail_server"])
+    url = _server_url(settings["error_mail_server"])
+    ca_file = url.query.get("ca_file")
+    if ca_file and not os.access(ca_file, os.R_OK):
+        raise ImproperlyConfigured(f"setting error_mail_server: ca_file {ca_file!r} cannot be read")
+
+    tls = url.query.get("tls", _usual_tls(url))
     return MailOptions(
         to=to,
         sender=sender,
-        host=server.host,
-        port=server.port,
-        tls=server.tls,
-        user=server.user,
-        password=server.password,
-        ca_file=server.ca_file,
+        host=url.host or "",
+        port=url.port or _DEFAULT_PORTS[tls],
+        tls=tls,
+        user=url.user,
+        password=url.password,
+        ca_file=ca_file,
         timeout_s=_timeout_s(settings),
         per_hour_max=settings["error_mail_per_hour"],
     )
@@ -78,41 +83,25 @@ def _check_address(setting: str, address: str) -> None:
         raise ImproperlyConfigured(f"setting {setting}: {address!r} is not a mail address")
 
 
-class _Server(Struct, frozen=True):
-    host: str
-    port: int
-    tls: str
-    user: str | None
-    password: str | None
-    ca_file: str | None
-
-
-def _parse_server(text: str) -> _Server:
+def _server_url(text: str) -> Url:
     advice = "use smtp://user:password@host:587 or smtps://host; the parameters are tls=starttls, tls=off and ca_file"
     invalid = ImproperlyConfigured(f"setting error_mail_server: {mask_url(text)} is not valid; {advice}")
     try:
         url = parse_url(text)
     except ImproperlyConfigured:
         raise invalid from None
+
     if url.scheme not in {"smtp", "smtps"} or not url.host or url.query.keys() - {"tls", "ca_file"}:
         raise invalid
-
-    if url.scheme == "smtps":
-        usual_tls = "implicit"
-    elif url.host == "localhost":
-        usual_tls = "off"
-    else:
-        usual_tls = "starttls"
-    tls = url.query.get("tls", usual_tls)
-    if tls not in {"starttls", "off", usual_tls}:
+    if url.query.get("tls") not in {None, "starttls", "off", _usual_tls(url)}:
         raise invalid
+    return url
 
-    ca_file = url.query.get("ca_file")
-    if ca_file and not os.access(ca_file, os.R_OK):
-        raise ImproperlyConfigured(f"setting error_mail_server: ca_file {ca_file!r} cannot be read")
 
-    port = url.port or _DEFAULT_PORTS[tls]
-    return _Server(host=url.host, port=port, tls=tls, user=url.user, password=url.password, ca_file=ca_file)
+def _usual_tls(url: Url) -> str:
+    if url.scheme == "smtps":
+        return "implicit"
+    return "off" if url.host == "localhost" else "starttls"
 
 
 def _timeout_s(settings: Mapping[str, Any]) -> float:
