@@ -28,13 +28,6 @@ class BackoffPolicy(Struct, frozen=True, gc=False):
     default_delay_s: float = 180
 
 
-def backoff_policy_of(
-    *, retry_backoff: bool | float, delay_max_s: float, jitter: bool, countdown_s: float | None, default_delay_s: float
-) -> BackoffPolicy:
-    """Return the policy for the value of the option `retry_backoff`, and the other fields."""
-    return BackoffPolicy(float(retry_backoff) or None, delay_max_s, jitter, countdown_s, default_delay_s)
-
-
 class RetryLater(Struct, frozen=True, gc=False):
     """The decision to retry after `delay_s` seconds or at `eta`."""
 

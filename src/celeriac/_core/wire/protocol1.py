@@ -141,7 +141,7 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
         id=fields.id or message.id,
         task=fields.task or "",
         shadow=fields.shadow,
-        expires_at=parse_header_timestamp(_expires(body, fields), "expires"),
+        expires_at=parse_header_timestamp(_local(fields.expires, body, "expires"), "expires"),
         retries=fields.retries or 0,
         time_limit_s=time_limit_s,
         soft_time_limit_s=soft_time_limit_s,
@@ -174,7 +174,7 @@ def decode_request(
         args=args or [],
         kwargs=kwargs,
         eta=parse_header_datetime(_local(fields.eta, body, "eta"), "eta"),
-        expires=parse_header_datetime(_expires(body, fields), "expires"),
+        expires=parse_header_datetime(_local(fields.expires, body, "expires"), "expires"),
         priority=message.priority,
         content_type=message.content_type,
         content_encoding=message.content_encoding,
@@ -220,10 +220,6 @@ def _read(
     if not fields.id and not message.id:
         raise DecodeError("message has no id: 'id' is missing in the body and so is the correlation id")
     return fields, body
-
-
-def _expires(body: Mapping[str, Any], fields: HeaderFields) -> object:
-    return _local(fields.expires, body, "expires")
 
 
 def eta_in(body: Mapping[str, Any]) -> float | None:

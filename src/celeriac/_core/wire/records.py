@@ -145,18 +145,7 @@ def encode_success(head: RecordHead, result: Any, done_at: float) -> Record:
             payload = _compressed(payload, head.compression)
         return Record(head.task_id, SUCCESS, payload, head.expires_s, head.reply_to)
 
-    return _record(head, SUCCESS, result, traceback=None, done_at=done_at)
-
-
-def encode_state(
-    head: RecordHead, state: str, meta: Any = None, done_at: float | None = None, traceback: str | None = None
-) -> Record:
-    """Encode the record of a state without an exception: STARTED, SUCCESS or a custom state.
-
-    Raises:
-        EncodeError: `meta` cannot be serialized.
-    """
-    return _record(head, state, meta, traceback, done_at)
+    return encode_state(head, SUCCESS, result, done_at)
 
 
 def encode_failure(
@@ -175,7 +164,7 @@ def encode_failure(
     encoded = stored_error(exc, head.serializer)
     if traceback is not None:  # source lines may hold lone surrogates, which only JSON can carry
         traceback = traceback.encode("utf-8", "backslashreplace").decode("utf-8")
-    return _record(head, state, encoded, traceback, done_at)
+    return encode_state(head, state, encoded, done_at, traceback)
 
 
 def stored_error(exc: BaseException, serializer: Serializer) -> Any:
@@ -205,7 +194,14 @@ def decompress_record(payload: bytes) -> bytes:
     return decompress(data, method.decode("ascii", "replace"))
 
 
-def _record(head: RecordHead, state: str, result: Any, traceback: str | None, done_at: float | None) -> Record:
+def encode_state(
+    head: RecordHead, state: str, result: Any = None, done_at: float | None = None, traceback: str | None = None
+) -> Record:
+    """Encode the record of any state, such as STARTED or a custom one. An exception needs `encode_failure`.
+
+    Raises:
+        EncodeError: `result` cannot be serialized.
+    """
     done = None
     if done_at is not None and state in READY_STATES:
         done = utc_iso(done_at)

@@ -19,7 +19,7 @@ from msgspec import Struct
 from celeriac._client.named_limits import Limit
 from celeriac._client.options import AUTORETRY_DEFAULTS, autoretry_option
 from celeriac._core.model.errors import NoEffectWarning
-from celeriac._core.rules.retry import BackoffPolicy, automatic_delay_s, backoff_policy_of, retries_automatically
+from celeriac._core.rules.retry import BackoffPolicy, automatic_delay_s, retries_automatically
 
 _ERROR_OPTIONS = ("autoretry_for", "dont_autoretry_for")
 _DURATION_OPTIONS = ("default_retry_delay", "retry_backoff", "retry_backoff_max", "soft_time_limit")
@@ -197,8 +197,8 @@ def retries_of(task: Any, options: Mapping[str, Any]) -> StepRetries:
     if "retry_backoff" not in options and "default_retry_delay" in options:
         retry_backoff = False
 
-    backoff = backoff_policy_of(
-        retry_backoff=retry_backoff,
+    backoff = BackoffPolicy(
+        factor=float(retry_backoff) or None,
         delay_max_s=option("retry_backoff_max"),
         jitter=option("retry_jitter"),
         countdown_s=arguments.get("countdown"),

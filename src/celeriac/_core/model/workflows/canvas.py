@@ -240,14 +240,9 @@ def with_tasks(expression: Expression, change: Callable[[Leaf], Leaf]) -> Expres
     if isinstance(expression, Chain):
         return replace(expression, steps=tuple(with_tasks(step, change) for step in expression.steps))
     if isinstance(expression, Chord):
-        return replace(
-            expression, header=_members_changed(expression.header, change), body=with_tasks(expression.body, change)
-        )
-    return _members_changed(expression, change)
-
-
-def _members_changed(group: Group, change: Callable[[Leaf], Leaf]) -> Group:
-    return replace(group, members=tuple(with_tasks(member, change) for member in group.members))
+        header = with_tasks(expression.header, change)
+        return replace(expression, header=header, body=with_tasks(expression.body, change))
+    return replace(expression, members=tuple(with_tasks(member, change) for member in expression.members))
 
 
 def is_empty(expression: Expression) -> bool:
