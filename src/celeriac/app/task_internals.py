@@ -94,7 +94,8 @@ from celeriac._core.rules.argument_names import ArgumentNames
 from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac._core.rules.retry import backoff_s, retries_automatically
 from celeriac._core.rules.unfit import as_unfit
-from celeriac._core.wire.arguments import TaskModels, may_name_models, with_pydantic_validation
+from celeriac._core.wire.arguments import TaskModels, may_name_models
+from celeriac._core.wire.pydantic_option import with_pydantic_validation
 from celeriac._features.batches.task import check_batch_task
 from celeriac._features.equal_calls.unique import can_read_results, date_of
 from celeriac._settings.serializers import hidden_by_settings

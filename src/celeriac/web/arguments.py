@@ -16,11 +16,12 @@ import msgspec
 
 from celeriac._core.model.calls.introspection import resolved_hints, signature_of
 from celeriac._core.model.errors import DecodeError, EncodeError
-from celeriac._core.wire.arguments import pydantic_validators, transmit_with
+from celeriac._core.wire.arguments import transmit_with
 from celeriac._core.wire.codec.annotations import models_in
 from celeriac._core.wire.codec.codec import Codec, codec_of
 from celeriac._core.wire.codec.forms import form_of
 from celeriac._core.wire.codec.libraries import Converter, import_pydantic
+from celeriac._core.wire.pydantic_option import pydantic_validators
 from celeriac._core.wire.serialization.models import is_pydantic
 from celeriac._core.wire.serialization.serializers import JSON, serializer_named
 from celeriac.app.task import Task
