@@ -65,9 +65,9 @@ def with_models(app: AppLike, resolved: ResolvedOptions, call: Call) -> Call:
         return replace(call, kwargs=_dump_map(app, call.task, call.kwargs, call.serializer))
     if resolved.models is None:
         return call
-    # Both methods dump the arguments, but only `plain` also checks plain data against the annotations. For a call that
+    # Both methods dump the arguments, but only the second checks plain data against the annotations. For a call that
     # is sent by the task's name (`by_name`), as with `send_task`, that check is left to the worker.
-    dump = resolved.models.dump_arguments if resolved.by_name else resolved.models.plain
+    dump = resolved.models.dump_arguments if resolved.by_name else resolved.models.dump_and_validate
     args, kwargs = dump(call.args, call.kwargs, call.serializer)
     return replace(call, args=args, kwargs=kwargs)
 

@@ -638,7 +638,9 @@ class TaskInternals:
         if resolved.check_positions is not None:
             resolved.check_positions(args, kwargs)
         if resolved.models is not None:
-            args, kwargs = resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)
+            args, kwargs = resolved.models.dump_and_validate(
+                args, kwargs, options.get("serializer") or resolved.serializer.name
+            )
         options = with_declared_options(resolved, options)
         options.update(result_cls=self.task.AsyncResult, task_type=self.task)
         return self.task.app.send_task(self.task.name, args, kwargs, **options)

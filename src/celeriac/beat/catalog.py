@@ -365,7 +365,7 @@ class Schedules:
         resolved = None if task is None else task._celeriac.resolved()
         if resolved is not None and resolved.models is not None:
             try:
-                resolved.models.plain(entry.args, entry.kwargs, resolved.serializer.name)
+                resolved.models.dump_and_validate(entry.args, entry.kwargs, resolved.serializer.name)
             except (EncodeError, TypeError) as error:
                 raise InvalidEntry(f"periodic task {name!r}: {error}") from None
         if warns and task is None:

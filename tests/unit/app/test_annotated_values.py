@@ -300,7 +300,7 @@ def test_a_registered_type_keeps_its_encoding(app):
 )
 def test_a_dumped_argument_is_the_same_key_as_its_plain_value(app, annotation, value, plain):
     task, _ = echo_task(app, annotation)
-    (dumped,), _ = task._celeriac.models().plain([value], {}, "json")
+    (dumped,), _ = task._celeriac.models().dump_and_validate([value], {}, "json")
     assert key_of(dumped, b"") == key_of(plain, b"")
 
 

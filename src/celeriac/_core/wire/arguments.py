@@ -1,13 +1,34 @@
-"""Conversion of a task's arguments and result with the codecs of its annotations.
+"""Conversion of a task's arguments and result, so that they arrive with their annotated types.
 
-The caller dumps the arguments, and the worker loads them. With pickle nothing is checked or converted. A task whose
-annotations name only JSON's own types has no overhead, either when it is called or when it runs.
+A task such as ``def ship(order: Order, files: set[Path])`` expects an `Order` and a set of paths, but JSON can carry
+neither. So the sender dumps each argument to plain data, with the codec of its parameter, and the worker loads it
+with the same codec before it calls the function. The worker dumps the result with the codec of the return annotation.
+`TaskModels` has these codecs for one task. An annotation that JSON keeps by itself, such as ``list[int]``, gets no
+codec, and a task that has only such annotations has no overhead.
 
-Annotations are often wrong, so a value that does not fit usually passes unchanged. It is refused if its codec is
-*enforced*, which is the case if the annotation determines a model. A sender also refuses a value that holds a model
-and does not fit an annotation that names models.
+A value that fits its annotation is converted. If it would not arrive equal, whoever dumps it gets an `EncodeError`.
 
-`TaskModels` does this for every task.
+Annotations are often wrong, so a value that does not fit usually passes unchanged. The exceptions concern models:
+
+| The annotation | The argument that does not fit | Sender | Worker |
+|---|---|---|---|
+| names no model: ``set[Path]`` | anything | passes it | passes it |
+| determines a model: ``Order``, ``list[Order]`` | plain data | refuses it (1) | refuses it |
+| leaves open which model is meant, as a union of dataclasses does | plain data | passes it | passes it |
+| is of either kind with models | is or holds a model | refuses it | - |
+
+1. Only in `TaskModels.dump_and_validate`. `TaskModels.dump_arguments` leaves that to the worker.
+
+A dict with the right fields does fit a model. A result that does not fit always passes, and so does None for a
+parameter whose default is None.
+
+In three cases, the codecs leave the work to something else:
+
+| Case | What the codecs do |
+|---|---|
+| The serializer is pickle, which keeps every type. | Nothing is converted or checked. |
+| The serializer is a custom one, which may know more types than JSON. | Only annotations that name models are dumped. |
+| The task has the option ``pydantic=True``. | pydantic's models are dumped, but `pydantic_option.py` loads them. |
 """
 
 from __future__ import annotations
@@ -41,8 +62,9 @@ from celeriac._core.wire.serialization.unset import without_marks
 
 Arguments = tuple[Sequence[Any], Mapping[str, Any]]
 
-_PLAIN = frozenset({"Any", "None", "bool", "bytes", "float", "int", "list", "object", "str"})
+_PLAIN_WORDS = frozenset({"Any", "None", "bool", "bytes", "float", "int", "list", "object", "str"})
 _PLAIN_TYPES = frozenset({None, Any, bool, bytes, dict, float, int, list, object, str, type(None)})
+"""The annotations that certainly need no codec. `_PLAIN_WORDS` is for those that are still text, such as "list[int]"."""
 _JSON_WRAPPERS = ("auth", "encrypted")
 """The serializers that sign or encrypt. Their values are converted as for JSON."""
 _ADVICE = "annotate the exact class and make its fields serializable, pass plain data, or use the pickle serializer"
@@ -57,15 +79,16 @@ def may_name_models(function: Callable[..., Any]) -> bool:
         return True
 
 
+def _is_plain(annotation: Any) -> bool:
+    if isinstance(annotation, str):
+        return _PLAIN_WORDS.issuperset(re.findall(r"\w+", annotation))
+    return annotation in _PLAIN_TYPES
+
+
 def _with_advice(problem: str) -> str:
+    """Return the text of an EncodeError with the advice for annotated values, in place of the serializer's own."""
     problem = problem.removesuffix(f"; {GENERAL_ADVICE}")
     return f"{problem}; {_ADVICE}"
-
-
-def _is_plain(annotation: Any) -> bool:
-    return (
-        _PLAIN.issuperset(re.findall(r"\w+", annotation)) if isinstance(annotation, str) else annotation in _PLAIN_TYPES
-    )
 
 
 class _Parameter(NamedTuple):
@@ -93,6 +116,7 @@ class _LeftToOption(Form):
 
 
 def _task_codec(annotation: Any, *, has_pydantic_option: bool) -> Codec | None:
+    """Return the codec for an annotation of a task, or None if its values need no conversion."""
     codec = codec_of(annotation)
     if codec is None or not codec.is_needed:
         return None
@@ -111,10 +135,7 @@ def transmit_with(serializer: Serializer) -> Transmit:
 
 
 def _is_left_to(serializer: Serializer, codec: Codec) -> bool:
-    """Return whether the values of this codec are passed to the serializer without being dumped.
-
-    Pickle keeps every type. A custom serializer may know more types than JSON does, so only models are dumped for it.
-    """
+    """Return whether the values of this codec are passed to the serializer without being dumped."""
     is_custom = not is_built_in(serializer) and serializer.name not in _JSON_WRAPPERS
     return is_pickle(serializer) or (is_custom and not codec.names_models)
 
@@ -127,17 +148,17 @@ class TaskModels:
         name: The task's name, for error messages.
         skip_first: Whether the first parameter is the task itself.
         hidden: Returns the arguments that errors must not show.
-        has_pydantic_option: Whether `with_pydantic_validation` takes care of pydantic's models.
+        has_pydantic_option: Whether the task has the option ``pydantic=True``.
     """
 
     def __init__(
         self,
         function: Callable[..., Any],
         name: str,
-        skip_first: bool = False,
-        hidden: Callable[[], HiddenArguments | None] = lambda: None,
+        skip_first: bool,
+        hidden: Callable[[], HiddenArguments | None],
         *,
-        has_pydantic_option: bool = False,
+        has_pydantic_option: bool,
     ) -> None:
         self._hidden = hidden
         self._name = name
@@ -145,6 +166,7 @@ class TaskModels:
         hints = resolved_hints(function)
         codec_for = partial(_task_codec, has_pydantic_option=has_pydantic_option)
         self.result = codec_for(hints.pop("return", None))
+        """The codec of the return annotation, or None if the result needs none."""
         if has_pydantic_option and self.result is not None and self.result.names_models:
             self.result = None  # the option dumps it
 
@@ -160,6 +182,7 @@ class TaskModels:
         self._var_positional: _Parameter | None = None
         self._var_keyword: _Parameter | None = None
         self._is_variadic = False
+        """Whether the function has ``*args``, with or without a codec."""
 
         if codecs:
             for declared in list(signature_of(function).parameters.values())[int(skip_first) :]:
@@ -186,8 +209,10 @@ class TaskModels:
         first = self._by_position[0] if self._by_position else self._var_positional
         return first is not None and first.codec.names_models
 
-    def plain(self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str) -> Arguments:
-        """Return the arguments as they are sent with this serializer.
+    # In the sender.
+
+    def dump_and_validate(self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str) -> Arguments:
+        """Return the arguments as they are sent with this serializer, and refuse those that a worker would refuse.
 
         Raises:
             TypeError: An argument does not fit its annotated model. The message names the field.
@@ -196,7 +221,7 @@ class TaskModels:
         return self._dumped(args, kwargs, serializer, validates=True)
 
     def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str) -> Arguments:
-        """Like `plain`, but leave it to the worker to validate plain data. Raises only EncodeError."""
+        """Like `dump_and_validate`, but leave it to the worker to validate plain data. Raises only EncodeError."""
         return self._dumped(args, kwargs, serializer, validates=False)
 
     def _dumped(self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str, *, validates: bool) -> Arguments:
@@ -208,28 +233,122 @@ class TaskModels:
         def dump(name: str, codec: Codec, value: Any) -> Any:
             if _is_left_to(used, codec):
                 return value
+
+            # These are the two rows of the module's first table in which the sender refuses a value.
             must_fit = (validates and codec.is_enforced) or (codec.names_models and holds_model(value))
+            dump_value = codec.dump if must_fit else codec.dump_if_fitting
             try:
-                return (codec.dump if must_fit else codec.dump_if_fitting)(value, transmit, name)
+                return dump_value(value, transmit, name)
             except EncodeError as exc:
                 raise EncodeError(_with_advice(self._about_argument(name, exc))) from None
             except ValueError as exc:
-                raise (TypeError if validates else EncodeError)(self._about_argument(name, exc)) from None
+                error_class = TypeError if validates else EncodeError
+                raise error_class(self._about_argument(name, exc)) from None
 
         return self._converted(args, kwargs, dump)
+
+    # In the worker.
+
+    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        """Return the arguments of the current run with their annotated types.
+
+        Raises:
+            TypeError: An argument does not fit its annotated model. The message names the field.
+        """
+        run = get_current_run()
+        fields = None if run is None else run.context.fields
+        if not self.has_parameters or (fields is not None and fields.content_type == PickleSerializer.content_type):
+            return args, kwargs
+        return self._converted(args, kwargs, self._load)
+
+    def _load(self, name: str, codec: Codec, data: Any) -> Any:
+        try:
+            return codec.load(data)
+        except ValueError as exc:
+            if codec.is_enforced:
+                raise TypeError(self._about_argument(name, exc)) from None
+        return data  # it does not fit, and passes unchanged
+
+    def wrap(self, body: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap the body so that it can be called with plain data, and so that its run dumps the result."""
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            if self.result is not None and (run := get_current_run()) is not None:
+                run.dump_result = self.dump_result
+            loaded_args, loaded_kwargs = self.load_arguments(args, kwargs)
+            return body(*loaded_args, **loaded_kwargs)
+
+        return call
+
+    def dump_result(self, value: Any, serializer: Serializer) -> Any:
+        """Return a result as it is serialized. Raises EncodeError if it would not arrive equal."""
+        if self.result is None or _is_left_to(serializer, self.result):
+            return value
+        try:
+            return self.result.dump_if_fitting(value, transmit_with(serializer), "result")
+        except EncodeError as exc:
+            raise EncodeError(_with_advice(f"{self._name}: {self._shown('result', exc)}")) from None
+
+    # On both sides.
+
+    def _converted(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], convert: Callable[[str, Codec, Any], Any]
+    ) -> Arguments:
+        """Return the arguments with ``convert(name, codec, value)`` in place of each one whose parameter has a codec."""
+
+        def converted(value: Any, parameter: _Parameter | None, keyword: str = "") -> Any:
+            if parameter is None or (value is None and parameter.allows_none):
+                return value
+            return convert(keyword or parameter.name, parameter.codec, value)
+
+        surplus = len(args) - len(self._by_position)  # these go to ``*args``
+        positions = self._by_position + [self._var_positional] * surplus
+        return (
+            [converted(value, parameter) for value, parameter in zip(args, positions, strict=False)],
+            {key: converted(value, self._by_name.get(key, self._var_keyword), key) for key, value in kwargs.items()},
+        )
+
+    def _about_argument(self, name: str, problem: object) -> str:
+        return f"{self._name}: argument {name}: {self._shown(name, problem)}"
+
+    def _shown(self, name: str, problem: object) -> object:
+        """Return a problem, unless its text, which may quote a value, is about something hidden."""
+        hidden = self._hidden()
+        if hidden is None:
+            return problem
+
+        # If all positional arguments are hidden, a secret may be at any position, whatever the parameter is called.
+        may_be_shifted_secret = hidden.rest_from == 0
+        words = [name, *re.findall(r"\w+", f"{problem}")]
+        if not (may_be_shifted_secret or any(map(hidden.has_name, words))):
+            return problem
+        return f"{name} does not fit its annotation or would not arrive equal; the details are hidden"
+
+    # Arguments that a decorator may shift.
 
     def may_be_shifted(
         self, args: Sequence[Any], missing: Sequence[str], shifts: range, serializer: Serializer
     ) -> bool:
         """Return whether a call shows that its positional values are not for the parameters in their positions.
 
-        A decorator around the task's function may add or remove positional arguments. The caller's values are then
-        shifted against the signature, and each would be converted with the annotation of a neighbouring parameter. The
-        caller of this method refuses a call for which it returns True.
+        A decorator around the task's function may add or remove positional arguments. If one supplies the `session` of
+        ``def pay(session, order: Order)``, the caller writes ``pay.delay(order)``, and the order is at the position of
+        `session`. Each value would then be converted with the annotation of a neighbouring parameter, so the caller of
+        this method refuses a call for which it returns True.
 
-        A call that is complete and fits the annotations is no evidence of a shift, and has to be accepted. Such calls
-        are normal for a decorator that only passes its arguments on. That includes values that are already plain data,
-        as those from a stored schedule or an earlier step of a workflow are.
+        Most decorators only pass their arguments on, and the calls of such tasks have to be accepted. That includes
+        values that are already plain data, as those from a stored schedule or an earlier step of a workflow are. So a
+        shift is assumed only if the call shows one. The first row that applies decides:
+
+        | | The call | Shifted |
+        |---|---|---|
+        | 1 | leaves out a required parameter that has a codec | yes |
+        | 2 | has a model for a parameter without a codec | yes |
+        | 3 | has, for a parameter without a codec, a value of the class that a later parameter names | yes |
+        | 4 | has no value whose type would change, so that a shift does no harm | no |
+        | 5 | is complete, and fits the annotations as it is | no |
+        | 6 | would fit the annotations after one of `shifts` | yes |
+        | 7 | is any other | no |
 
         Args:
             args: The positional arguments.
@@ -237,20 +356,28 @@ class TaskModels:
             shifts: By how many positions a decorator could move the values to the right. A negative one is to the left.
             serializer: The task's serializer.
         """
-        if not self.has_parameters or is_pickle(serializer):
+        if not self.has_parameters or is_pickle(serializer):  # nothing is converted
             return False
-        # It is evidence of a shift if the call leaves out a parameter that has a codec, or has a model at a position
-        # whose parameter has no codec.
-        others = [value for value, parameter in zip(args, self._by_position, strict=False) if parameter is None]
-        if any(self._by_name.get(name) for name in missing) or holds_model(others):
+
+        # Rows 1 to 3.
+        lacks_converted_value = any(self._by_name.get(name) for name in missing)
+        unconverted = [value for value, parameter in zip(args, self._by_position, strict=False) if parameter is None]
+        if lacks_converted_value or holds_model(unconverted) or self._is_meant_for_later_parameter(args):
             return True
-        if self._is_meant_for_later_parameter(args):
-            return True
-        # A shift does no harm if no value would be converted, and is not assumed of a complete call that fits. Any
-        # other call counts as shifted if its values would fit the parameters at another of the possible shifts.
+
+        # Rows 4 and 5.
         if not self._changes_a_type(args) or (not missing and self._fits(args, 0)):
             return False
+
         return any(self._fits(args, shift) for shift in shifts if shift)
+
+    def _is_meant_for_later_parameter(self, args: Sequence[Any]) -> bool:
+        """Return whether a value has the class of a later parameter, while the one in its position has no codec."""
+        for position, (value, parameter) in enumerate(zip(args, self._by_position, strict=False)):
+            later = filter(None, self._by_position[position + 1 :])
+            if parameter is None and any(other.codec.names_class_of(value) for other in later):
+                return True
+        return False
 
     def _changes_a_type(self, args: Sequence[Any]) -> bool:
         """Return whether a value may arrive with another type. A model does not count, because it validates its data."""
@@ -271,84 +398,6 @@ class TaskModels:
             if codec is not None and value is not None and not codec.fits(value):
                 return False
         return True
-
-    def _is_meant_for_later_parameter(self, args: Sequence[Any]) -> bool:
-        """Return whether a value has the class of a later parameter, while the one in its position has no codec."""
-        for position, (value, parameter) in enumerate(zip(args, self._by_position, strict=False)):
-            later = filter(None, self._by_position[position + 1 :])
-            if parameter is None and any(other.codec.names_class_of(value) for other in later):
-                return True
-        return False
-
-    def dump_result(self, value: Any, serializer: Serializer) -> Any:
-        """Return a result as it is serialized. Raises EncodeError if it would not arrive equal."""
-        if self.result is None or _is_left_to(serializer, self.result):
-            return value
-        try:
-            return self.result.dump_if_fitting(value, transmit_with(serializer), "result")
-        except EncodeError as exc:
-            raise EncodeError(_with_advice(f"{self._name}: {self._shown('result', exc)}")) from None
-
-    def _about_argument(self, name: str, problem: object) -> str:
-        return f"{self._name}: argument {name}: {self._shown(name, problem)}"
-
-    def _shown(self, name: str, problem: object) -> object:
-        """Return a problem, unless its text, which may quote a value, is about something hidden."""
-        hidden = self._hidden()
-        if hidden is None:
-            return problem
-
-        # If all positional arguments are hidden, a secret may be at any position, whatever the parameter is called.
-        may_be_shifted_secret = hidden.rest_from == 0
-        words = [name, *re.findall(r"\w+", f"{problem}")]
-        if not (may_be_shifted_secret or any(map(hidden.has_name, words))):
-            return problem
-        return f"{name} does not fit its annotation or would not arrive equal; the details are hidden"
-
-    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-        """Return the arguments of the current run with their annotated types.
-
-        Raises:
-            TypeError: An argument does not fit its annotated model. The message names the field.
-        """
-        run = get_current_run()
-        fields = None if run is None else run.context.fields
-        if not self.has_parameters or (fields is not None and fields.content_type == PickleSerializer.content_type):
-            return args, kwargs
-        return self._converted(args, kwargs, self._load)
-
-    def _load(self, name: str, codec: Codec, data: Any) -> Any:
-        try:
-            return codec.load(data)
-        except ValueError as exc:
-            if codec.is_enforced:
-                raise TypeError(self._about_argument(name, exc)) from None
-        return data
-
-    def _converted(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any], convert: Callable[[str, Codec, Any], Any]
-    ) -> Arguments:
-        def converted(value: Any, parameter: _Parameter | None, keyword: str = "") -> Any:
-            if parameter is None or (value is None and parameter.allows_none):
-                return value
-            return convert(keyword or parameter.name, parameter.codec, value)
-
-        positions = [*self._by_position, *[self._var_positional] * (len(args) - len(self._by_position))]
-        return (
-            [converted(value, parameter) for value, parameter in zip(args, positions, strict=False)],
-            {key: converted(value, self._by_name.get(key, self._var_keyword), key) for key, value in kwargs.items()},
-        )
-
-    def wrap(self, body: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap the body so that it can be called with plain data, and so that its run dumps the result."""
-
-        def call(*args: Any, **kwargs: Any) -> Any:
-            if self.result is not None and (run := get_current_run()) is not None:
-                run.dump_result = self.dump_result
-            args_made, kwargs_made = self.load_arguments(args, kwargs)
-            return body(*args_made, **kwargs_made)
-
-        return call
 
 
 def restore_result(run: Run, data: Any) -> Any:

@@ -129,7 +129,7 @@ class CallOrder:
         # Workers compute the key from the arguments as the message has them, so models are converted to that form.
         if resolved.models is not None:
             serializer = self._options.get("serializer") or resolved.serializer.name
-            args, kwargs = resolved.models.plain(args, kwargs, serializer)
+            args, kwargs = resolved.models.dump_and_validate(args, kwargs, serializer)
         key = call_key(self._option, rule.by, task, args, kwargs)
         if key is None:
             return
