@@ -383,7 +383,7 @@ def retry_backend_call(do: Callable[[], R], run: Run | None = None) -> R:
 
     Raises:
         BackendUnavailable: After five minutes, or after a few seconds if the worker is stopping and replicas are
-        absent.
+            absent.
     """
     ends_at = time.monotonic() + _UNAVAILABLE_S_MAX
     pause_s = _RETRY_FIRST_S

@@ -45,9 +45,7 @@ class InterruptibleCoroutine:
         """The asyncio task that runs it, set after that task is created."""
 
     def break_in(self, error: BaseException) -> None:
-        """Raise `error` at the coroutine's current await. Call it on the loop's thread while the coroutine is
-        suspended.
-        """
+        """Raise `error` at the coroutine's current await. Call it on the loop's thread while the coroutine is suspended."""
         if self.task is not None:
             self._error = error
             self.task.cancel()

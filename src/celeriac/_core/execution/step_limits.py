@@ -196,9 +196,8 @@ class _Limit:
             coroutine: object = self._task.get_coro()
             if not isinstance(coroutine, ShieldedCoroutine):
                 return
-        elif (
-            not isinstance(self._shield, ThreadShield) and not self._shield.inside
-        ):  # a thread that the body has started
+        elif not isinstance(self._shield, ThreadShield) and not self._shield.inside:
+            # This is a thread that the body has started.
             self._shield = ThreadShield()
             shields.mine = self._shield
         timer_thread.call_at(self.at, self._send_to_thread)

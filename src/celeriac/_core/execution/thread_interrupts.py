@@ -17,9 +17,9 @@ _DELIVERY_ITERATIONS = 100
 class ThreadShield(Shield):
     """The shield of the thread that creates it.
 
-    An exception arrives between two bytecode instructions, never during a C call. It never arrives outside the intended
-    body:
-    `send_interrupt` checks that the body is running, and `close` cancels an undelivered exception when the body ends.
+    An exception arrives between two bytecode instructions, never during a C call. It never arrives outside the
+    intended body: `send_interrupt` checks that the body is running, and `close` cancels an undelivered exception when
+    the body ends.
     """
 
     __slots__ = ("_sending", "_thread")

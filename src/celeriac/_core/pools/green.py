@@ -98,7 +98,7 @@ class _GreenShields(Shields):
     """A `Shields` with one shield per greenlet.
 
     `Shields` is a `threading.local`. If it was defined before the standard library was patched, it is local to real
-    threads, and all greenlets would share one shield. `GreenHost` then gives the existing `shield` this class.
+    threads, and all greenlets would share one shield. `GreenHost` then gives the existing object `shields` this class.
     """
 
     @property

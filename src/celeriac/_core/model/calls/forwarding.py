@@ -1,9 +1,9 @@
 """Whether a decorator's wrapper, or the `__call__` of a task's class, passes a call on unchanged.
 
 No call can show what such a function does with its arguments, so its source is read. A function *forwards* its calls
-if each call of the next function in it has the form ``function(*args, **kwargs)``, and it changes neither of the two. It may
-only take keywords of its own out of `kwargs`, with `pop`.
-Anything else may change the arguments: also a lambda, an object, and a function whose source is not available.
+if each call of the next function in it has the form ``function(*args, **kwargs)``, and it changes neither of the
+two. It may only take keywords of its own out of `kwargs`, with `pop`. Anything else may change the arguments: also a
+lambda, an object, and a function whose source is not available.
 """
 
 from __future__ import annotations

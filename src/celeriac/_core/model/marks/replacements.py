@@ -1,6 +1,6 @@
 """Which replaced tasks are watched (ADR 91).
 
-`celeriac._features.equal_calls.replacements` explains how that end is found.
+`celeriac._features.equal_calls.replacements` explains how the end of their replacement is found.
 """
 
 from __future__ import annotations

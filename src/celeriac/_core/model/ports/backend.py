@@ -179,8 +179,7 @@ class ResultWatch(Protocol):
 
         Returns:
             The records that are new or have changed since they were last returned. The changes of one task are in
-            order,
-                and a final state comes last. Changes that arrive together may be merged into the latest.
+                order, and a final state comes last. Changes that arrive together may be merged into the latest.
                 Empty after about `wait_s`, or earlier after `wake`.
 
         Raises:

@@ -93,11 +93,10 @@ class DerivedIds:
         self._prefix, self._hashes = _row(self._block, count % _BLOCK_SIZE, self.seed)
 
     def _derive_block(self, number: int) -> str:
-        """Return a block for this origin. Its time is up to `_SPREAD_MS` before that of the origin or the previous
-        block.
+        """Return a block for this origin.
 
-        If the origin has no time, the block gets a value of at least `SHORT_TIME_MS`, which says that it has none
-        either.
+        Its time is up to `_SPREAD_MS` before that of the origin or the previous block. If the origin has no time, the
+        block gets a value of at least `SHORT_TIME_MS`, which says that it has none either.
         """
         digits = _hash(f"{self._origin_id}/{self._purpose}/block {number}", 8)
         arbitrary = int(digits[5:], 16)

@@ -180,10 +180,7 @@ def counted_tasks(expression: Expression) -> Iterator[Leaf]:
 
 
 def _is_part(expression: Expression) -> bool:
-    """Return whether the expression belongs to a chord header.
-
-    It then keeps that group id however deeply it is nested.
-    """
+    """Return whether the expression belongs to a chord header, whose group id it keeps however deeply it is nested."""
     if isinstance(expression, Chain):
         return bool(expression.steps) and _is_part(expression.steps[-1])
     if isinstance(expression, Chord):

@@ -513,8 +513,7 @@ class _Union(Form):
         return incomplete[0]
 
     def dump(self, value: Any, transmit: Transmit, path: str) -> Any:
-        """Return the data of the first member that takes the value, and whose data the reader would load in the same
-        way.
+        """Return the data of the first member that takes the value, and whose data the reader would load in the same way.
 
         The data does not say which member has written it, and the reader chooses by itself. So each candidate is loaded
         both by the union and by its member, and is used only if the two agree.
