@@ -51,13 +51,12 @@ class SlotRegistry:
     """The state shared by all threads of a child. Methods named ``..._locked`` require `lock` to be held.
 
     Args:
-        waits: The callback through which the child's main loop learns that it may start another job, or no longer may.
-            It is called with the job number and True when a job blocks, and with False when the job resumes. It is
-            stored as `_on_wait`, and is not the attribute `waits`.
+        on_wait: The callback through which the child's main loop learns that it may start another job, or no longer may.
+            It is called with the job number and True when a job blocks, and with False when the job resumes.
     """
 
     def __init__(
-        self, channel: NodeChannel, slot_range: SlotRange, limits: ChildLimits, waits: Callable[[int, bool], None]
+        self, channel: NodeChannel, slot_range: SlotRange, limits: ChildLimits, on_wait: Callable[[int, bool], None]
     ) -> None:
         self.lock = threading.Lock()
         self.slot_table = slot_range.slot_table
@@ -92,7 +91,7 @@ class SlotRegistry:
         """Called when a job has ended on a thread."""
 
         self._channel = channel
-        self._on_wait = waits
+        self._on_wait = on_wait
         self._limits = limits
         self._is_limited = limits != ChildLimits()
         self._count = 0
