@@ -1,7 +1,6 @@
 """The call of one task's body and hooks, in the same order in a worker and in eager mode.
 
-A worker's child (`celeriac.worker.child.execute`) and eager mode (`celeriac.canvas.eager`) both prepare a `Run` and
-pass it to `execute`, so a task behaves alike in both. A pool with an event loop uses `execute_async` for coroutine
+The caller prepares a `Run` and passes it to `execute`. A pool with an event loop uses `execute_async` for coroutine
 tasks. Both functions return an `Outcome`, and leave it to their caller to store it.
 
 The order of the calls is:

@@ -457,8 +457,8 @@ def _decode_results(workflow: ChordWorkflow, group_id: str, completed: Completed
 
     formats = entry_formats(workflow.env.serializer.name, workflow.env.accept)
     kept = workflow.env.header_values or {}
-    # The data of a pydantic model may have a *mark*, an extra key that lists its unset fields. The marks are removed
-    # below for a body that builds no model. Encrypted entries cannot be searched for that key, so they may have one.
+    # The unset marks of pydantic models are removed below, for a body that builds no model. Encrypted entries cannot
+    # be searched for a mark, so they may have one.
     may_have_marks = workflow.env.serializer.content_type == WITHOUT_KEYS.content_type
 
     entries = []

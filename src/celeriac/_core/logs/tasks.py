@@ -97,8 +97,8 @@ def task_received(*heads: Head) -> None:
             return
     except Exception:  # noqa: BLE001 - a log that cannot be written must not affect the tasks
         return
-    # `write_info` writes lines directly, without a `LogRecord`. It has declined, because something may read the
-    # records.
+
+    # `write_info` has declined, because something may read the records.
     for head in heads:
         name = head.shadow or head.task
         data = {"id": head.id, "name": name, "args": head.argsrepr, "kwargs": head.kwargsrepr, "eta": None}

@@ -62,8 +62,7 @@ class ControlHandler(Protocol):
 class NodeChannel:
     """A child's ends of the data socket and the control socket to its node.
 
-    The child's host creates one and shares it with the threads that run jobs. It is thread-safe, except that callers
-    must serialize `receive`.
+    It is thread-safe, except that callers must serialize `receive`.
     """
 
     def __init__(self, sockets: Sockets) -> None:

@@ -7,8 +7,7 @@ The *hub* is the greenlet in which gevent or eventlet waits for I/O and resumes 
 waits blocks the hub, and with it all other greenlets. That includes the *control greenlet*, which reads the node's
 requests, such as that to interrupt a job.
 
-Each job has a shield, through which an interrupt is raised in it. While the job is `inside` a critical section, the
-shield keeps the exception until the section ends. ``shields.mine`` is the shield of the current thread or greenlet.
+An interrupt is raised in a job through its shield (`celeriac._core.model.runs.shield`). Here each greenlet has one.
 """
 
 from __future__ import annotations

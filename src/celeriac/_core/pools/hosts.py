@@ -1,13 +1,11 @@
 """The types and functions that the hosts of all pools share.
 
-A host decides when and on which thread each job starts. Each kind of pool has its own host, in
-`celeriac._core.pools.prefork`, `celeriac._core.pools.threads`, `celeriac._core.pools.asyncio` and
-`celeriac._core.pools.green`. A host does not run task code itself. For that it calls a `Performer`, which
-`celeriac.worker.child.execute` provides.
+A host decides when and on which thread each job starts. It does not run task code itself. For that it calls a
+`Performer`, which `celeriac.worker.child.execute` provides.
 
-Node and child exchange frames over two sockets (`Sockets`). This module has the parts of that exchange that are the
-same in every host: reading the control socket, choosing the exception for an interrupt, removing the jobs that the node
-recalls, and encoding an outcome. It also has the limits after which a child is replaced.
+This module has the parts of the exchange with the node that are the same in every host: reading the control socket,
+choosing the exception for an interrupt, removing the jobs that the node recalls, and encoding an outcome. It also has
+the limits after which a child is replaced.
 """
 
 from __future__ import annotations

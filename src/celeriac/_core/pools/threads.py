@@ -2,8 +2,6 @@
 
 The host receives jobs from the node, and queues them for the threads of a `ThreadExecutor`. The `SlotRegistry` has the
 running jobs, and the lock that guards them and the queue.
-
-The channel calls the methods under "Control frames" on the control thread.
 """
 
 from __future__ import annotations
@@ -64,7 +62,7 @@ class ThreadsHost:
         """Ask the node to write this record immediately."""
         self._channel.send_frame(RecordFrame(record))
 
-    # Control frames.
+    # Control frames, on the control thread.
 
     def receive_jobs(self) -> bool:
         """Queue the jobs that the node has sent. Return False if it has disconnected."""

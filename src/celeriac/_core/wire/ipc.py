@@ -2,10 +2,7 @@
 
 The node sends a child jobs, and the child answers with their outcomes. The node's side is `celeriac._core.pools.pool`,
 and the child's side is its host (`celeriac._core.pools.hosts`). Both encode frames with `pack` and decode them with a
-`FrameReader`.
-
-Each child has a data socket and a control socket, so that the node's other requests do not wait behind large jobs.
-Frames refer to a job by `seq`, the number that the node has given to it.
+`FrameReader`. Frames refer to a job by `seq`, the number that the node has given to it.
 
 On the socket, a frame is a length, a check value and one msgpack value. The length and the check value are 4 bytes
 each, little-endian. The check value is the length XOR a constant. It detects stray writes to the socket, such as a task

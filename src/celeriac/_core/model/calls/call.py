@@ -30,9 +30,6 @@ Linked = Union[Signature, Expression]
 class Call(Struct, frozen=True, gc=False, kw_only=True):
     """One call of a task with all its options worked out, ready to be encoded.
 
-    `celeriac._core.rules.prepare` creates it, and `celeriac._core.wire.protocol2` turns it into a `Message`. Only `id`,
-    `task` and `queue` are required.
-
     Naive datetimes are read as UTC. The caller must not change `args`, `kwargs` or the other containers while the call
     is in use.
     """
@@ -107,7 +104,7 @@ class RequestLabels(Struct, frozen=True, gc=False):
 class RequestFields(Struct, frozen=True, gc=False):
     """The decoded contents of a task message, from which a worker runs the task and builds its `request`.
 
-    `celeriac._core.wire.protocol2` creates them. Datetimes are as they were sent; a naive one is in UTC.
+    Datetimes are as they were sent; a naive one is in UTC.
     """
 
     id: str

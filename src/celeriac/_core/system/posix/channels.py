@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
 RECEIVE_NOW = socket.MSG_DONTWAIT
-"""The flag with which `recv` does not block."""
 _LENGTH_BYTES = 4
 _DESCRIPTORS_MAX = 6
 _HAS_RECEIPT = 1 << 31

@@ -23,7 +23,6 @@ from typing import NamedTuple
 from celeriac._core.system.sockets import READABLE_EXCLUSIVE, new_poller
 
 DATAGRAMS_ARE_PRIVATE = True
-"""Whether only this user can send to a `datagram_receiver`."""
 
 # A Unix socket path is limited to 108 bytes; this leaves space for the part that is appended.
 _BASE_CHARS_MAX = 40

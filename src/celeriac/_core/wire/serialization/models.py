@@ -2,8 +2,9 @@
 
 A pydantic model knows which of its fields were never set, and so have their defaults. Its data carries that in its
 unset mark: the list of those fields under the extra key `UNSET_KEY`, as in
-``{"id": 1, "note": "", "__unset_fields__": ["note"]}``. A model that forbids or keeps extra keys cannot have a mark. It
-can only leave the unset fields out.
+``{"id": 1, "note": "", "__unset_fields__": ["note"]}``. The data still has every field: the value of a
+``default_factory`` must travel, and a reader may lack the class. A model that forbids or keeps extra keys cannot have a
+mark. It can only leave the unset fields out.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The built-in serializers, and decoding of message bodies subject to an accept list.
 
-An accept list may also have the name of a key ring. The registry belongs to the whole process, so its ``encrypted``
-serializer, `WITHOUT_KEYS`, has no keys, and is replaced with the key ring that the accept list names.
+An accept list may also have the name of a key ring, as `celeriac._core.wire.serialization.encryption` explains.
 """
 
 from __future__ import annotations

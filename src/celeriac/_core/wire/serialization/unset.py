@@ -1,8 +1,4 @@
-"""The mark with which the data of a pydantic model says which of its fields were not set.
-
-The data still has every field: the value of a ``default_factory`` must travel, and a reader may lack the class.
-A model that forbids or keeps extra keys has no mark, and omits its defaults instead.
-"""
+"""Removing the unset marks that `celeriac._core.wire.serialization.models` adds to the data of pydantic models."""
 
 from __future__ import annotations
 
