@@ -7,8 +7,7 @@ The *hub* is the greenlet in which gevent or eventlet waits for I/O and resumes 
 waits blocks the hub, and with it all other greenlets. That includes the *control greenlet*, which reads the node's
 requests, such as that to interrupt a job.
 
-Each job has a shield, through which an interrupt is raised in it. While the job is `inside` a critical section, the
-shield keeps the exception until the section ends. ``shields.mine`` is the shield of the current thread or greenlet.
+An interrupt is raised in a job through its shield (`celeriac._core.model.runs.shield`). Here each greenlet has one.
 """
 
 from __future__ import annotations
@@ -98,7 +97,7 @@ class _GreenShields(Shields):
     """A `Shields` with one shield per greenlet.
 
     `Shields` is a `threading.local`. If it was defined before the standard library was patched, it is local to real
-    threads, and all greenlets would share one shield. `GreenHost` then gives the existing `shield` this class.
+    threads, and all greenlets would share one shield. `GreenHost` then gives the existing object `shields` this class.
     """
 
     @property
@@ -180,21 +179,20 @@ class GreenHost(ThreadsHost):
         pool: "gevent" or "eventlet".
     """
 
+    _channel_class = _GreenChannel
+    _channel: _GreenChannel
+
     def __init__(
         self, sockets: Sockets, slot_range: SlotRange, make_runner: MakeRunner, limits: ChildLimits, pool: str
     ) -> None:
         if threading.local not in Shields.__mro__:
             shields.__class__ = _GreenShields
-        self._green_channel = _GreenChannel(sockets)
         super().__init__(sockets, slot_range, make_runner, limits)
         self._executor.make_shield = partial(GreenShield, _call_soon_of(pool))
         self._executor.isolate = partial(_in_new_greenlet, importlib.import_module(pool).spawn, _LoopSwitcher(pool))
         self._raised: set[InterruptFrame] = set()
         """Interrupts that the signal handler has delivered and the control greenlet has not read yet."""
         set_handler(SOFT_SIGNAL, self._on_signal)
-
-    def _connect(self, sockets: Sockets) -> NodeChannel:
-        return self._green_channel
 
     def break_in(self, order: InterruptFrame) -> None:
         """Interrupt one running job."""
@@ -214,7 +212,7 @@ class GreenHost(ThreadsHost):
             return
 
         shield = shields.mine
-        for order in self._green_channel.peek_control():
+        for order in self._channel.peek_control():
             if not isinstance(order, InterruptFrame) or order in self._raised:
                 continue
 

@@ -2,8 +2,6 @@
 
 The host receives jobs from the node, and queues them for the threads of a `ThreadExecutor`. The `SlotRegistry` has the
 running jobs, and the lock that guards them and the queue.
-
-The channel calls the methods under "Control frames" on the control thread.
 """
 
 from __future__ import annotations
@@ -30,16 +28,14 @@ class ThreadsHost:
         make_runner: Creates the job runner of a thread.
     """
 
+    _channel_class = NodeChannel
+
     def __init__(self, sockets: Sockets, slot_range: SlotRange, make_runner: MakeRunner, limits: ChildLimits) -> None:
-        self._channel = self._connect(sockets)
+        self._channel = self._channel_class(sockets)
         self._registry = SlotRegistry(self._channel, slot_range, limits, self._waits)
         self._executor = ThreadExecutor(self._channel, self._registry, make_runner, slot_range.slots)
         self._wakes_more_soon = False
         """Whether queued jobs still lack a thread. Threads are woken a few at a time, so `serve` then waits briefly."""
-
-    def _connect(self, sockets: Sockets) -> NodeChannel:
-        """Return the channel to the node. The host of the green pools overrides this."""
-        return NodeChannel(sockets)
 
     def serve(self) -> None:
         """Run jobs until the node requests an exit or closes the socket, or a child limit is reached.
@@ -66,7 +62,7 @@ class ThreadsHost:
         """Ask the node to write this record immediately."""
         self._channel.send_frame(RecordFrame(record))
 
-    # Control frames.
+    # Control frames, on the control thread.
 
     def receive_jobs(self) -> bool:
         """Queue the jobs that the node has sent. Return False if it has disconnected."""
