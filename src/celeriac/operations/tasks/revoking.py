@@ -1,12 +1,28 @@
-"""Revoking many tasks of the list: those that were picked, or all running ones that match."""
+"""Revoking many tasks, as bulk actions.
+
+In the console's list of tasks, an operator either picks some rows (`RevokeIds`), or asks for all running tasks that
+match the filter (`RevokeMatching`). Both actions give each page of ids to `TaskOperations`, which makes the revocation.
+
+A revocation keeps a task from starting. With `terminate`, the workers are also asked to stop the tasks that they are
+running. These cases decide what an action reports:
+
+| The task | In the report | Reason |
+|---|---|---|
+| It is to be terminated, and no worker confirms that. | Skipped | It is revoked all the same, but may still be running. |
+| It was picked, is durable, and has failed. | Counted, with a warning | The revocation ends it, so it cannot be retried. |
+| It matches, but was sent after the action began. | Left out | The operator has not seen it in the preview. |
+| The search cannot tell whether it matches. | Left out, with a warning | Only a certain match may be changed. |
+| Any other, even if its id is unknown | Counted | A revocation is stored without a search for the task. |
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+
+from msgspec.structs import replace
 
 from celeriac._core.model.ids import created_at
-from celeriac._core.model.states import REVOKED
 from celeriac.operations.bulk import PAGE_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
 from celeriac.operations.messages import LISTED_MAX
 from celeriac.operations.tasks.details import TaskOperations
@@ -21,7 +37,7 @@ _FAILED_TERMINATED = "durable and failed: it runs no clean-up, and can no longer
 class RevokeIds(BulkAction):
     """Revokes the tasks with these ids. With `terminate`, it also stops those that are running."""
 
-    def __init__(self, tasks: TaskOperations, ids: Sequence[str], *, terminate: bool) -> None:
+    def __init__(self, tasks: TaskOperations, ids: str | Iterable[str], *, terminate: bool) -> None:
         self._tasks = tasks
         self._ids = distinct_ids(ids)
         self._terminate = terminate
@@ -31,16 +47,20 @@ class RevokeIds(BulkAction):
         return encode_cursor(0)
 
     def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
-        """Carry out one page."""
+        """Carry out one page. Its cursor is the index of its first id."""
         start = max(0, decode_cursor(cursor, int))
         end = start + PAGE_SIZE
-        ids = self._ids[start:end]
+        report = self._revoke_page(self._ids[start:end], dry_run=dry_run)
+        return replace(report, cursor=encode_cursor(end) if end < len(self._ids) else None)
+
+    def _revoke_page(self, ids: Sequence[str], *, dry_run: bool) -> BulkReport:
+        # They are counted first, because they no longer count as failed once they are revoked.
         failed_count = self._tasks.count_failed_durable(ids)
-        warnings = {_FAILED_TERMINATED if self._terminate else _FAILED_CANCELLED: failed_count} if failed_count else {}
+        warning = _FAILED_TERMINATED if self._terminate else _FAILED_CANCELLED
+        warnings = {warning: failed_count} if failed_count else {}
 
         skipped = {} if dry_run else _revoke(self._tasks, ids, terminate=self._terminate)
-        following = encode_cursor(end) if end < len(self._ids) else None
-        return BulkReport(len(ids) - len(skipped), following, warnings, skipped)
+        return BulkReport(len(ids) - len(skipped), warnings=warnings, skipped=skipped)
 
 
 class RevokeMatching(BulkAction):
@@ -60,14 +80,17 @@ class RevokeMatching(BulkAction):
         return encode_cursor((time.time(), None))
 
     def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
-        """Carry out one page."""
-        until_at, page_cursor = decode_cursor(cursor, tuple[float, str | None])
-        # The pages of running tasks are numbered, and would shift as their tasks end, so each is as large as possible.
-        page = self._task_list.page("running", self._selection, limit=LISTED_MAX, cursor=page_cursor)
-        earlier = [task for task in page.tasks if (created_at(task.id) or task.at or 0) <= until_at]
-        ids = [task.id for task in earlier if task.state != REVOKED]
+        """Carry out one page. Its cursor has the time at which the action began, and the cursor of the list."""
+        began_at, list_cursor = decode_cursor(cursor, tuple[float, str | None])
+
+        # The cursor of the running tasks is an index, and the rows move up as tasks end, so a second page could miss
+        # some. The first page is therefore as large as possible.
+        page = self._task_list.page("running", self._selection, limit=LISTED_MAX, cursor=list_cursor)
+        # A generated id tells when its task was sent. For any other id, the start of the run is used.
+        ids = [task.id for task in page.tasks if (created_at(task.id) or task.at or 0) <= began_at]
         skipped = {} if dry_run else _revoke(self._tasks, ids, terminate=self._terminate)
-        following = None if page.cursor is None else encode_cursor((until_at, page.cursor))
+
+        following = None if page.cursor is None else encode_cursor((began_at, page.cursor))
         warnings = {UNREADABLE: page.unreadable} if page.unreadable else {}
         return BulkReport(len(ids) - len(skipped), following, warnings, skipped)
 

@@ -16,6 +16,7 @@ from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import DeadLetter
 from celeriac._core.model.states import PENDING, REVOKED, SUCCESS
 from celeriac._core.model.workflows.derived_ids import in_same_block, is_derived
+from celeriac._core.runtime.batches import batched
 from celeriac.operations.bulk import PAGE_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
 from celeriac.operations.connections import Connections
 from celeriac.operations.task_state import FINAL_STATES, Evidence, begun_journals, state_of
@@ -42,8 +43,10 @@ _HAS_ENDED = "it has already succeeded or been cancelled, so this changes nothin
 _Finding = Literal["workflow", "task", "ended", "unseen", "absent"]
 
 
-class CancelIds(BulkAction):
+class CancelIds(RevokeIds):
     """Cancels the tasks and workflows with these ids, except for the ids under which there certainly is nothing.
+
+    It looks each id up before it revokes it, and adds the steps that the revocation of a canvas would not reach.
 
     Args:
         connections: The app's servers.
@@ -62,39 +65,32 @@ class CancelIds(BulkAction):
         *,
         are_workflows: bool = False,
     ) -> None:
+        super().__init__(tasks, ids, terminate=False)
         self._canvases = canvases
         self._connections = connections
-        self._tasks = tasks
-        self._ids = distinct_ids(ids)
         self._are_workflows = are_workflows
 
-    def start(self) -> str:
-        """Return the cursor of the first page."""
-        return encode_cursor(0)
-
-    def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
-        """Carry out one page."""
-        start = max(0, decode_cursor(cursor, int))
-        end = start + PAGE_SIZE
-        findings = self._look_for(self._ids[start:end])
+    def _revoke_page(self, ids: Sequence[str], *, dry_run: bool) -> BulkReport:
+        findings = self._look_for(ids)
         failed_steps = self._failed_steps([each for each in findings if findings[each] in {"workflow", "unseen"}])
         findings |= dict.fromkeys(failed_steps, "workflow")
         counts = Counter(findings.values())
 
         # A failed durable task in a canvas cleans up only if it is named.
         step_ids = [letter.message.id for letters in failed_steps.values() for letter in letters]
-        ids = [each for each in findings if findings[each] != "absent"]
-        ids += begun_journals(self._connections.app, step_ids)
+        revoked_ids = [each for each in findings if findings[each] != "absent"]
+        revoked_ids += begun_journals(self._connections.app, step_ids)
         steps, partial_count = self._steps_of([each for each in findings if findings[each] == "workflow"])
-        ids += steps
-        revoking = RevokeIds(self._tasks, ids, terminate=False)
-        report = revoking.preview() if dry_run else revoking.run()
+        revoked_ids += steps
 
-        warnings = Counter({**report.warnings, _NOT_SEEN: counts["unseen"], _HAS_ENDED: counts["ended"]})
-        warnings[_STEPS_GO_ON] = partial_count
+        # With the steps, there may be more ids than one revocation should have.
+        warnings = Counter[str]()
+        for some in batched(distinct_ids(revoked_ids), PAGE_SIZE):
+            warnings.update(super()._revoke_page(some, dry_run=dry_run).warnings)
+
+        warnings.update({_NOT_SEEN: counts["unseen"], _HAS_ENDED: counts["ended"], _STEPS_GO_ON: partial_count})
         return BulkReport(
             count=len(findings) - counts["absent"] - counts["ended"],
-            cursor=encode_cursor(end) if end < len(self._ids) else None,
             warnings=dict(+warnings),
             skipped={each: _NOT_FOUND for each in findings if findings[each] == "absent"},
             workflow_count=counts["workflow"],
