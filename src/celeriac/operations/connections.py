@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -28,6 +28,7 @@ from celeriac._core.monitoring.depths import DepthCache
 from celeriac._core.monitoring.history import TaskHistory, TaskRun
 from celeriac._core.monitoring.search import Search
 from celeriac._core.monitoring.worker_registry import Holding, WorkerRecord, WorkerRegistry
+from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.encrypted_results import token_of
 from celeriac._core.wire.exception_classes import placeholder_class
 from celeriac._core.wire.records import ResultMeta, decode_record
@@ -36,10 +37,12 @@ from celeriac._core.wire.serialization.serializers import RUNS_CODE
 from celeriac._features.output.members import member_progress
 from celeriac._settings.adapters import make_backend, result_formats
 from celeriac._settings.serializers import accepted_content
+from celeriac.operations.messages import LISTED_MAX
 from celeriac.result.counters import make_counter
 from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers, data_formats
 
 _SCANNED_MAX = 200
+_RECORDS_PER_READ = 500
 _BUILT_IN = ("celery.", "celeriac.")
 
 
@@ -79,9 +82,20 @@ class Connections:
             self.app._celeriac.load_tasks()
         names = self.configured_queues()
         with suppress(ImproperlyConfigured, BackendError):  # or although there is no list of workers
-            records = WorkerRegistry(self.app._celeriac.state_store.open("the list of workers")).read()
-            names.update(queue for each in records for queue in each.queues)
+            names.update(queue for each in self.worker_registry().read() for queue in each.queues)
         return names
+
+    def worker_registry(self) -> WorkerRegistry:
+        """Return the list of workers. Raises ImproperlyConfigured if there is no state store."""
+        return WorkerRegistry(self.app._celeriac.state_store.open("the list of workers"))
+
+    def ask_workers(
+        self, command: str, arguments: dict[str, Any], timeout_s: float, *, only: str | None = None
+    ) -> dict[str, Any]:
+        """Send a remote command to all workers, or `only` to the one with this name. Return the answers by name."""
+        destination = None if only is None else (only,)
+        answers, _ = ask_workers(self.app, self.broker(), command, arguments, timeout_s, destination)
+        return answers
 
     def queue_name(self, queue: str) -> str:
         """Return the name of a queue that is given by name or alias."""
@@ -102,7 +116,7 @@ class Connections:
         # Some brokers do not show the tasks that workers have claimed. The counter then takes them from the workers'
         # records in the state store. Without that store, the workers have to be asked.
         is_seen = self.broker().facts.admin_sees_all or self._has_state_store()
-        answers = None if is_seen else self._ask_workers()
+        answers = None if is_seen else self._records_from_answers()
         return self.counter.count(depths, answers)
 
     def _has_state_store(self) -> bool:
@@ -113,9 +127,9 @@ class Connections:
             return False
         return True
 
-    def _ask_workers(self) -> Sequence[WorkerRecord]:
+    def _records_from_answers(self) -> Sequence[WorkerRecord]:
         """Return the running tasks as the workers' records would have them, if there were a store for those."""
-        answers, _ = ask_workers(self.app, self.broker(), "active", {"safe": True}, REPLY_TIMEOUT_S)
+        answers = self.ask_workers("active", {"safe": True}, REPLY_TIMEOUT_S)
         tasks = [task for answer in answers.values() if isinstance(answer, list) for task in answer]
         running = Counter(queue_of_task(task) for task in tasks if isinstance(task, dict))
         holdings = {queue: Holding(count, limited=0, deferred=0) for queue, count in running.items() if queue}
@@ -152,15 +166,19 @@ class Connections:
             raise NotImplementedError(f"the {broker.facts.name} broker does not support queue administration")
         return broker.admin
 
+    def letter(self, task_id: str) -> DeadLetter | None:
+        """Like `letters`, for one id."""
+        return self.letters([task_id]).get(task_id)
+
     def letters(self, ids: Sequence[str], *, may_scan: bool = False) -> dict[str, DeadLetter]:
         """Return the newest failure, dead letter or parked message of each id, if the broker can look them up.
 
         With `may_scan`, any other broker is asked for its newest dead letters.
         """
-        found = self.find_letters(ids, scanned_max=_SCANNED_MAX if may_scan else 0)
+        found = self.find_letters(ids, scanned_max=_SCANNED_MAX if may_scan else 0) if ids else ()
         return {letter.message.id: letter for letter in reversed(found)}
 
-    def find_letters(self, ids: Sequence[str], *, scanned_max: int) -> Sequence[DeadLetter]:
+    def find_letters(self, ids: Sequence[str], *, scanned_max: int = LISTED_MAX) -> Sequence[DeadLetter]:
         """Return the failures, dead letters and parked messages with these ids, newest first.
 
         If the broker cannot look up its dead letters by id, its newest `scanned_max` are searched.
@@ -222,6 +240,11 @@ class Connections:
             return results.read_many(ids)
         return [None] * len(ids)
 
+    def many_records(self, ids: Sequence[str]) -> Iterator[Record | None]:
+        """Like `records` for any number of ids, with requests of a bounded size."""
+        for some in batched(ids, _RECORDS_PER_READ):
+            yield from self.records(some)
+
     def decode(self, record: Record) -> ResultMeta:
         """Decode a result record. Raises DecodeError or SecurityError."""
         if self._allow_pickle:
@@ -281,6 +304,10 @@ class Connections:
             return self.history().related(ids)
         except ImproperlyConfigured:
             return []
+
+    def runs_of(self, task_id: str) -> list[TaskRun]:
+        """Return the recorded runs of one task, oldest first."""
+        return [run for run in self.related_runs({task_id}) if run.id == task_id]
 
     def close(self) -> None:
         """Close the connections that are not the app's own."""

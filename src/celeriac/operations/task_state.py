@@ -113,7 +113,7 @@ def _state_of_letter(evidence: Evidence) -> str | None:
 
 def read_evidence(connections: Connections, task_id: str) -> Evidence:
     """Read what the stores say about an id, without searching the queues or asking the workers."""
-    letter = connections.letters([task_id]).get(task_id)
+    letter = connections.letter(task_id)
     (record,) = connections.records([task_id])
     journal = begun_journals(connections.app, [task_id]).get(task_id)
 

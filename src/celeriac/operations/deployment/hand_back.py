@@ -31,7 +31,7 @@ from celeriac._core.model.message import Message
 from celeriac._core.model.ports.backlog import Change, ScannedMessage
 from celeriac._core.model.ports.transfer import SharedBrokerTransfer
 from celeriac._core.model.stores.blobs import BLOB
-from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRegistry
+from celeriac._core.monitoring.worker_registry import LOST_S
 from celeriac._core.wire.serialization.encryption import ENCRYPTED
 from celeriac._features.durable.journals.messages import DurableMessages, is_durable
 from celeriac._features.equal_calls.gate import CallGate, has_dependents
@@ -113,7 +113,7 @@ class HandBack:
 
     def require_no_workers(self) -> None:
         """Raise WorkersRunning if a worker of Celeriac uses the broker."""
-        records = WorkerRegistry(self._connections.app._celeriac.state_store.open("the list of workers")).read()
+        records = self._connections.worker_registry().read()
         names = [record.name for record in records if record.is_alive(time.time() - LOST_S)]
         if names or self._transfer.has_consumers():
             raise WorkersRunning(f"the broker is in use by {', '.join(names) or 'a worker'}")

@@ -13,7 +13,7 @@ from celeriac._core.control.commands import check_can_send
 from celeriac._core.control.messages import queue_of_task
 from celeriac._core.model.errors import ImproperlyConfigured, InvalidArgument, NotFound
 from celeriac._core.model.runs.progress import Progress
-from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord, WorkerRegistry
+from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.operations.connections import Connections
 from celeriac.result import diagnosis
@@ -174,7 +174,7 @@ class WorkerOperations:
     def records(self) -> Sequence[WorkerRecord]:
         """List what the workers last wrote to the state store. Without one, and for Celery's workers, there is nothing."""
         try:
-            return self._registry().read()
+            return self._connections.worker_registry().read()
         except ImproperlyConfigured:
             return []
 
@@ -197,7 +197,7 @@ class WorkerOperations:
         """
         if name not in {each.name for each in self.records()}:
             raise NotFound("name", f"no worker named {name[:100]!r} is listed")
-        self._registry().remove([name])
+        self._connections.worker_registry().remove([name])
 
     def command(self, name: str, command: str, arguments: Mapping[str, Any], *, timeout_s: float = 5.0) -> None:
         """Send a remote control command to one worker, and wait for its confirmation.
@@ -211,23 +211,16 @@ class WorkerOperations:
         """
         check_can_send(command)
 
-        app = self._connections.app
-        broker = self._connections.broker()
-        answers = diagnosis.ask_workers(app, broker, command, dict(arguments), timeout_s, destination=(name,))[0]
+        answers = self._connections.ask_workers(command, dict(arguments), timeout_s, only=name)
         if name not in answers:
             raise NotFound("name", f"no worker named {name[:100]!r} has answered")
         answer = answers[name] if isinstance(answers[name], dict) else {}
         if "error" in answer:
             raise InvalidArgument(command, str(answer["error"]))
 
-    def _registry(self) -> WorkerRegistry:
-        return WorkerRegistry(self._connections.app._celeriac.state_store.open("the list of workers"))
-
     def _ask(self, command: str, arguments: dict[str, Any], timeout_s: float | None) -> dict[str, Any]:
         timeout_s = REPLY_TIMEOUT_S if timeout_s is None else timeout_s
-        return diagnosis.ask_workers(self._connections.app, self._connections.broker(), command, arguments, timeout_s)[
-            0
-        ]
+        return self._connections.ask_workers(command, arguments, timeout_s)
 
 
 def _dicts(answer: object) -> list[dict[str, Any]]:

@@ -376,7 +376,7 @@ class TaskList:
         now = self._connections.app._celeriac.times.wall()
         states: dict[str, str] = {}
         with suppress(CeleriacError):  # the failures can be listed without the other stores
-            letters = self._connections.letters([row.id for row in rows]) if rows else {}
+            letters = self._connections.letters([row.id for row in rows])
             evidence = evidence_of_letters(self._connections, [*letters.values()])
             states = {task_id: state_of(each, now) for task_id, each in zip(letters, evidence, strict=True)}
         return [replace(row, state=states.get(row.id, row.state)) for row in rows]

@@ -14,7 +14,6 @@ from celeriac._core.model.errors import NotFound, OperationalError
 from celeriac._core.model.runs.inspection import LogLine, TaskStack
 from celeriac.operations.connections import Connections
 from celeriac.operations.monitoring.workers import ActiveTask, WorkerOperations
-from celeriac.result.diagnosis import ask_workers
 
 STACK_TIMEOUT_S = 5.0
 """The default wait for a stack. A worker gives up on the task's process after about three seconds."""
@@ -120,7 +119,4 @@ def not_terminated(ids: Iterable[str], answers: Iterable[object]) -> list[str]:
 
 def _ask(connections: Connections, worker: str, command: str, arguments: dict[str, Any], timeout_s: float) -> Any:
     """Send a command to one worker. Return its answer, or `msgspec.UNSET` if none has come, since None is an answer."""
-    answers, _ = ask_workers(
-        connections.app, connections.broker(), command, arguments, timeout_s, destination=(worker,)
-    )
-    return answers.get(worker, msgspec.UNSET)
+    return connections.ask_workers(command, arguments, timeout_s, only=worker).get(worker, msgspec.UNSET)

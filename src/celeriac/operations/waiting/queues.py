@@ -36,7 +36,6 @@ from celeriac._core.model.states import REVOKED
 from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
 from celeriac._core.monitoring.queue_age import sent_at
 from celeriac._core.monitoring.search import Match
-from celeriac._core.runtime.batches import batched
 from celeriac._features.durable.journals.messages import is_timer, without_spent_timers
 from celeriac._features.equal_calls.unique import record_purge
 from celeriac._settings.adapters import make_entities
@@ -60,7 +59,7 @@ from celeriac.operations.waiting.actions import (
 from celeriac.operations.waiting.counts import RateMeter, Rates, SampleCache
 from celeriac.operations.waiting.durable_messages import may_have_waiting_tasks
 from celeriac.operations.waiting.selection import key_of_lane, select_lanes, tasks_outside
-from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers
+from celeriac.result.diagnosis import REPLY_TIMEOUT_S
 
 log = logging.getLogger("celeriac.operations")
 
@@ -699,13 +698,13 @@ class QueueOperations:
         return has_ready or bool(without_spent_timers(self._connections.app, unpaused))
 
     def _set_task_paused(self, task: str, *, is_paused: bool) -> None:
+        self._connections.broker()  # if it is unavailable, nothing is changed
         app = self._connections.app
-        broker = self._connections.broker()
         table = LimitTable(app._celeriac.state_store.open("pausing a task"))
 
         known = {*app._celeriac.load_tasks(), *table.paused_tasks()}
         if task not in known:
-            answers, _ = ask_workers(app, broker, "registered", {}, REPLY_TIMEOUT_S)
+            answers = self._connections.ask_workers("registered", {}, REPLY_TIMEOUT_S)
             # An entry is a name that attributes may follow, such as ``shop.pay [rate_limit=10/s]``.
             known.update(str(entry).partition(" [")[0] for answer in answers.values() for entry in answer)
         if task not in known:
@@ -714,7 +713,7 @@ class QueueOperations:
             raise NotFound("task", f"there is no task named {task!r}; {hint}")
 
         table.set_paused(task, is_paused=is_paused)
-        ask_workers(app, broker, "read_pauses", {}, REPLY_TIMEOUT_S)
+        self._connections.ask_workers("read_pauses", {}, REPLY_TIMEOUT_S)
 
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed tasks of a queue, and return their number. Dead letters and claimed tasks stay.
@@ -797,14 +796,11 @@ def describe_waiting(connections: Connections, views: Sequence[PeekedMessage]) -
     """Return what operations show of messages in a queue."""
     states = states_of_messages(connections.app, views)
     tasks = [_describe(connections, view, state) for view, state in zip(views, states, strict=True)]
-    return _mark_revoked(connections, tasks)
 
-
-def _mark_revoked(connections: Connections, tasks: Sequence[WaitingTask]) -> Sequence[WaitingTask]:
     revoked: set[str] = set()
     with suppress(CeleriacError):  # the queue can be listed without the result store
-        for ids in batched([task.message.id for task in tasks], 500):
-            revoked.update(each.id for each in connections.records(ids) if each is not None and each.state == REVOKED)
+        records = connections.many_records([view.message.id for view in views])
+        revoked.update(each.id for each in records if each is not None and each.state == REVOKED)
     return [replace(task, is_revoked=True) if task.message.id in revoked else task for task in tasks]
 
 

@@ -11,13 +11,11 @@ from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import JournalLost
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.states import RETRY
-from celeriac._core.runtime.batches import batched
 from celeriac._features.durable.journals.call_outcomes import read_outcomes
 from celeriac._features.durable.rules import Journal, SentCall
 from celeriac.operations.connections import Connections
 from celeriac.operations.task_state import begun_journals
 
-_RESULTS_PER_READ = 500
 _CALLERS_MAX = 10
 """How many durable tasks are followed in search of a member that is being retried."""
 
@@ -53,7 +51,7 @@ def unfinished_members(app: AppLike, call: SentCall) -> list[str]:
 def retried_member(connections: Connections, journal: Journal, member_ids: Sequence[str]) -> RetriedMember | None:
     """Return the first of these unfinished members of a task's present call that is being retried, or None."""
     assert journal.wait is not None
-    records = (record for some in batched(member_ids, _RESULTS_PER_READ) for record in connections.records(some))
+    records = connections.many_records(member_ids)
     retried = [record for record in records if record is not None and record.state == RETRY]
     if not retried:
         return None

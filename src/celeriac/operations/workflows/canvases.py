@@ -29,7 +29,6 @@ from celeriac._core.monitoring.history.workflows import (
     WorkflowRecord,
     WorkflowState,
 )
-from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import canvas_position_of, head_of
@@ -41,7 +40,6 @@ from celeriac.operations.workflows.graph import FailedStep, WorkflowGraph, build
 from celeriac.result.diagnosis import Reason, steps_after
 
 _UNRECORDED = "this task or an earlier one has failed, but no worker has recorded that"
-_RESULTS_PER_READ = 200
 _EARLIER_IDS_MAX = 5000
 """How many tasks before a final group are looked up among the results."""
 _DECODED_MAX = 10
@@ -158,7 +156,7 @@ class Canvases:
     def _explain_by_step(
         self, task_id: str, reason: Reason, step: FailedStep, name: str | None, *, is_group: bool
     ) -> Explanation:
-        letter = self._connections.letters([step.id]).get(step.id)
+        letter = self._connections.letter(step.id)
         is_group = is_group or (letter is not None and head_of(letter.message).group == task_id)
         is_cancelled = letter is not None and bool(cancelled_steps(self._connections, [letter.message]))
 
@@ -192,10 +190,6 @@ class Canvases:
             "result is ignored or has expired, or whose message was removed"
         )
         return Reason("not_found", text)
-
-    def _results(self, ids: Sequence[str]) -> Iterator[Record | None]:
-        for some in batched(ids, _RESULTS_PER_READ):
-            yield from self._connections.records(some)
 
     def _failed_before(
         self, task_id: str, record: WorkflowRecord | None, *, is_unknown: bool
@@ -351,7 +345,7 @@ class Canvases:
             return False
         return all(
             result is not None and result.state in {SUCCESS, REVOKED} and not self._has_expired(result)
-            for result in self._results(ids)
+            for result in self._connections.many_records(ids)
         )
 
 

@@ -50,7 +50,7 @@ class OpenDurableTasks:
         for journals in self._batches(_key_in(position)):
             begun = [stored for stored in journals.values() if stored is not None]
             self._callers.read([*filter(None, (caller_id_of(stored.journal) for stored in begun))])
-            letters = self._connections.letters([stored.task_id for stored in begun]) if begun else {}
+            letters = self._connections.letters([stored.task_id for stored in begun])
 
             for key, stored in journals.items():
                 candidate = Candidate(SOURCE, key.hex(), started_at_of(key))

@@ -138,7 +138,7 @@ class _Membership:
         self._task_id = task_id
         self._formats = data_formats(connections.app)
         # If the end is not known, the task's own kept message may name it.
-        own = None if end_id else connections.letters([task_id]).get(task_id)
+        own = None if end_id else connections.letter(task_id)
         if own is not None:
             position = workflow_position_of(head_of(own.message), request_of(own.message, self._formats))
             end_id = "" if position is None else position.end_id

@@ -50,7 +50,7 @@ class RecordedWorkflows:
 
         while records := self._canvases.newest(state, before_at, _RECORDS_PER_READ):
             failed_ids = [step.id for record in records for step in record.failed]
-            letters = self._connections.letters(failed_ids) if failed_ids else {}
+            letters = self._connections.letters(failed_ids)
             shown_ids = {_shown_task_id(record) for record in records}
             runs = {run.id: run for run in self._connections.related_runs(shown_ids)}
 
