@@ -184,10 +184,10 @@ class Operations:
         """The stored states of tasks and groups."""
         self.workers = WorkerOperations(connections)
         """The workers that are online."""
-        canvases = Canvases(connections, self.workers)
+        canvases = Canvases(connections)
         self.tasks = TaskOperations(connections, canvases)
         """Single tasks, wherever they are."""
-        self.workflows = WorkflowOperations(connections, canvases, self.tasks, self.workers)
+        self.workflows = WorkflowOperations(connections, canvases, self.tasks)
         """Durable tasks with what they have called, and chains, groups and chords."""
         self.queues = QueueOperations(connections, self.tasks)
         """Queues and the tasks that wait in them."""
@@ -196,7 +196,7 @@ class Operations:
         """The retry of a failed durable task from a step."""
         self.failures = FailureOperations(connections, self.tasks)
         """The tasks that can be retried: failures, dead letters and parked tasks."""
-        self.timelines = TimelineOperations(connections, self.tasks, canvases, self.workers, self.failures)
+        self.timelines = TimelineOperations(connections, self.tasks, canvases, self.failures)
         """What a task has done over all its runs, what it waits for, and why it has failed."""
         self.task_list = TaskList(connections, self.queues, self.workers, self.failures)
         """The tasks in every state under one search, as the console lists them."""

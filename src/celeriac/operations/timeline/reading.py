@@ -19,7 +19,6 @@ from celeriac._features.durable.journals.views import HIDDEN_TEXT, JournalView, 
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed.failures import FailureOperations
 from celeriac.operations.failed.selection import DeadTask
-from celeriac.operations.monitoring.workers import WorkerOperations
 from celeriac.operations.state_words import DEAD, PARKED, count_states
 from celeriac.operations.task_state import FAILED_STATES
 from celeriac.operations.tasks.details import TaskDetails, TaskOperations
@@ -53,14 +52,13 @@ class TimelineOperations:
         connections: Connections,
         tasks: TaskOperations,
         canvases: Canvases,
-        workers: WorkerOperations,
         failures: FailureOperations,
     ) -> None:
         self._connections = connections
         self._tasks = tasks
         self._canvases = canvases
         self._failures = failures
-        self._members = MemberReader(connections, workers)
+        self._members = MemberReader(connections)
         self._causes = CauseFinder(connections.app, self._members, self._arguments_of)
         self._retries = RetryFinder(connections, tasks, canvases, self._arguments_of)
 

@@ -32,7 +32,6 @@ from celeriac._core.monitoring.history.workflows import (
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import canvas_position_of, head_of
-from celeriac.operations.monitoring.workers import WorkerOperations
 from celeriac.operations.state_words import RUNNING, count_states
 from celeriac.operations.task_state import cancelled_steps
 from celeriac.operations.workflows.failed_steps import FailedMessage, find_failed_messages
@@ -70,9 +69,8 @@ class _Links(Struct, frozen=True):
 class Canvases:
     """Chains, groups and chords."""
 
-    def __init__(self, connections: Connections, workers: WorkerOperations) -> None:
+    def __init__(self, connections: Connections) -> None:
         self._connections = connections
-        self._workers = workers
 
     def newest(self, state: WorkflowState, before_at: float | None, limit: int) -> list[WorkflowRecord]:
         """Return the records that are listed under a state, and began last before a time.
@@ -107,7 +105,7 @@ class Canvases:
         if record is not None:
             seeds.append(record.last_id)
         uncommitted = [each.step for each in in_broker.values() if not each.step.can_retry]
-        graph = build_graph(self._connections, self._workers, task_id, seeds=seeds, uncommitted=uncommitted, fold=fold)
+        graph = build_graph(self._connections, task_id, seeds=seeds, uncommitted=uncommitted, fold=fold)
 
         if record is None or record.end_id != task_id:
             return graph

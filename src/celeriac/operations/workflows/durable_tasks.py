@@ -34,10 +34,9 @@ _BATCH_SIZE = 200
 class OpenDurableTasks:
     """One reading of the source."""
 
-    def __init__(self, connections: Connections, workers: WorkerOperations, query: WorkflowQuery) -> None:
+    def __init__(self, connections: Connections, query: WorkflowQuery) -> None:
         self._connections = connections
         self._app = connections.app
-        self._workers = workers
         self._query = query
         self._now = self._app._celeriac.times.wall()
         self._callers = Callers(self._app)
@@ -86,7 +85,7 @@ class OpenDurableTasks:
 
     @cached_property
     def _active(self) -> Mapping[str, ActiveTask]:
-        return {task.id: task for task in self._workers.running()}
+        return {task.id: task for task in WorkerOperations(self._connections).running()}
 
     def _running(self) -> Mapping[bytes, StoredJournal]:
         """Return the journals of the tasks that workers are running, by the keys that they would have in the index."""

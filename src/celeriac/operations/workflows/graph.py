@@ -146,7 +146,6 @@ def letter_step(letter: DeadLetter) -> FailedStep:
 
 def build_graph(
     connections: Connections,
-    workers: WorkerOperations,
     task_id: str,
     *,
     seeds: Iterable[str],
@@ -157,13 +156,12 @@ def build_graph(
 
     Args:
         connections: The app's servers.
-        workers: Asked which tasks are running.
         task_id: The id of the task or the group.
         seeds: Other tasks that are known to belong to the workflow.
         uncommitted: Those of them that have failed although their messages are still claimed.
         fold: Whether many siblings become one node.
     """
-    tasks = _Collector(connections, workers).collect(task_id, seeds)
+    tasks = _Collector(connections).collect(task_id, seeds)
     _remove_internal(tasks, task_id)
     for step in uncommitted:
         if step.id in tasks and tasks[step.id].failure is None:
@@ -257,9 +255,8 @@ def _nearest_nodes(tasks: Sequence[_Task], columns: Mapping[str, int], task_id: 
 class _Collector:
     """One search for the tasks that share roots or groups with a task."""
 
-    def __init__(self, connections: Connections, workers: WorkerOperations) -> None:
+    def __init__(self, connections: Connections) -> None:
         self._connections = connections
-        self._workers = workers
         self._tasks: dict[str, _Task] = {}
         self._keys: set[str] = set()
         """The task ids, root ids and group ids whose tasks belong to the workflow."""
@@ -321,7 +318,7 @@ class _Collector:
         live = {found.head.id: found.state for found in messages if found.head.id in self._tasks}
         # The workers are asked only if a task may be running: its message is claimed, or its state is unknown.
         if "RESERVED" in live.values() or not all(task.state for task in self._tasks.values()):
-            live |= {task.id: "RUNNING" for task in self._workers.running()}
+            live |= {task.id: "RUNNING" for task in WorkerOperations(self._connections).running()}
         for task in self._tasks.values():
             if task.state != SUCCESS:
                 task.state = live.get(task.id, task.state)

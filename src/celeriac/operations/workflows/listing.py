@@ -25,7 +25,6 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.failed.actions import RetryLetters
 from celeriac.operations.failed.uncommitted import await_commits
 from celeriac.operations.messages import listing_limit
-from celeriac.operations.monitoring.workers import WorkerOperations
 from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.workflows import durable_tasks, kept_failures, recorded
 from celeriac.operations.workflows.actions import CancelIds, OnMatchingWorkflows
@@ -121,13 +120,10 @@ class _PageReader:
 class WorkflowOperations:
     """Durable tasks with what they have called, and chains, groups and chords."""
 
-    def __init__(
-        self, connections: Connections, canvases: Canvases, tasks: TaskOperations, workers: WorkerOperations
-    ) -> None:
+    def __init__(self, connections: Connections, canvases: Canvases, tasks: TaskOperations) -> None:
         self._connections = connections
         self._canvases = canvases
         self._tasks = tasks
-        self._workers = workers
 
     def list(
         self, selection: WorkflowFilter = OPEN_AND_FAILED, *, limit: int | None = 50, cursor: str | None = None
@@ -193,7 +189,7 @@ class WorkflowOperations:
             if reason := self._why_no_index():
                 notes.append(f"Open durable tasks are not listed: {reason}.")
             else:
-                source = durable_tasks.OpenDurableTasks(connections, self._workers, query)
+                source = durable_tasks.OpenDurableTasks(connections, query)
                 open_part[durable_tasks.SOURCE] = source.candidates
             if has_history and wanted.state != "suspended" and wanted.awaits is None:
                 open_part["open"] = partial(history.canvases, "open")
