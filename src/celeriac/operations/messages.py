@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import msgspec
 from msgspec import Struct
 
 from celeriac._client.hidden import hidden_of
 from celeriac._client.protocols import AppLike
+from celeriac._core.execution.chords import ChordPosition, chord_position, skipped_positions
 from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.errors import CeleriacError, InvalidArgument
-from celeriac._core.model.message import Head, Message, Priority
+from celeriac._core.model.message import DeadLetter, Head, Message, Priority
 from celeriac._core.model.workflows.derived_ids import is_derived
 from celeriac._core.monitoring.history.steps import workflow_position_of
 from celeriac._core.monitoring.history.workflows import WorkflowPosition
@@ -82,6 +85,21 @@ def canvas_position_of(app: AppLike, message: Message) -> WorkflowPosition | Non
     head = head_of(message)
     may_be_step = head.linked or head.group or head.parent_id or is_derived(head.id)
     return workflow_position_of(head, request_of(message, data_formats(app))) if may_be_step else None
+
+
+def chord_positions(request: RequestFields) -> Iterator[ChordPosition]:
+    """Yield the positions that a call and the rest of its chain have in chords. Raises DecodeError."""
+    if request.chord and request.group:
+        yield chord_position(request.id, request.group, request.group_index, request.chord)
+    yield from skipped_positions(request.chain or (), request.reply_to)
+
+
+def error_text(letter: DeadLetter) -> str:
+    """Return why a message was buried, such as ``KeyError: 'order'``."""
+    # The reason of a failure, such as ``failed: KeyError``, lacks the error's text. That of a dead letter says more.
+    if letter.failed and letter.error is not None:
+        return ": ".join(filter(None, (letter.error.exception, letter.error.text)))
+    return letter.reason
 
 
 def describe_message(app: AppLike, message: Message) -> TaskMessage:

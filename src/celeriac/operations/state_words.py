@@ -41,6 +41,13 @@ STATE_WORDS: Mapping[str, str] = {
 }
 
 
+def kept_state(*, is_parked: bool, is_failure: bool) -> str:
+    """Return the state that a task has by its kept message."""
+    if is_parked:
+        return PARKED
+    return FAILURE if is_failure else DEAD
+
+
 def state_word(state: str) -> str:
     """Return the word for a state. A task can define states of its own, which are shown in lower case."""
     return STATE_WORDS.get(state, state.lower())

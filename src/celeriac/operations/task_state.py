@@ -23,7 +23,7 @@ from celeriac._features.durable.journals.store import journals_of
 from celeriac._features.durable.rules import Journal
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import canvas_position_of
-from celeriac.operations.state_words import DEAD, MESSAGE_STATES, PARKED, RUNNING
+from celeriac.operations.state_words import DEAD, MESSAGE_STATES, PARKED, RUNNING, kept_state
 
 FINAL_STATES = frozenset({*READY_STATES, IGNORED})
 FAILED_STATES = frozenset({FAILURE, DEAD})
@@ -106,9 +106,7 @@ def _state_of_letter(evidence: Evidence) -> str | None:
     has_ended_since = run is not None and run.state in FINAL_STATES - {FAILURE} and run.ended_at > letter.buried_at
     if has_ended_since:
         return None
-    if letter.parked:
-        return PARKED
-    return FAILURE if letter.failed else DEAD
+    return kept_state(is_parked=letter.parked, is_failure=letter.failed)
 
 
 def read_evidence(connections: Connections, task_id: str) -> Evidence:

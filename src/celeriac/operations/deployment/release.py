@@ -18,13 +18,7 @@ from msgspec.structs import replace
 from celeriac._client.blobs import make_blobs
 from celeriac._client.maps import calls_of_map
 from celeriac._client.protocols import AppLike, TaskLike
-from celeriac._core.execution.chords import (
-    ChordPosition,
-    chord_position,
-    entry_formats,
-    resolve_next_step,
-    skipped_positions,
-)
+from celeriac._core.execution.chords import ChordPosition, entry_formats, resolve_next_step
 from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.calls.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac._core.model.calls.introspection import wrapper_keeps_self
@@ -51,6 +45,7 @@ from celeriac._settings.adapters import result_formats
 from celeriac.beat import Schedules
 from celeriac.operations.bulk import PAGE_SIZE
 from celeriac.operations.connections import Connections
+from celeriac.operations.messages import chord_positions
 from celeriac.operations.waiting.actions import DELETING_QUEUE
 
 CallState = Literal["waiting", "delayed", "parked", "scheduled", "in workflows", "in chords", "failed"]
@@ -289,7 +284,7 @@ class _Check:
             if problem is not None and key not in self._steps:
                 self._steps.add(key)
                 self._add(step.task, problem, "in workflows", request.id)
-        for position in _chord_positions(request):
+        for position in chord_positions(request):
             self._note_chord(position, request)
 
     def _add(self, task: str, problem: _Problem | None, state: CallState, example_id: str) -> None:
@@ -343,13 +338,6 @@ def _problem_of_arguments(task: TaskLike, call: Leaf, *, builds_models: bool) ->
         except Exception as error:  # noqa: BLE001 - validators are user code
             return _Problem(str(error))
     return None
-
-
-def _chord_positions(request: RequestFields) -> Iterator[ChordPosition]:
-    """Yield the positions that a call and its later steps have in chords. Raises DecodeError."""
-    if request.chord and request.group:
-        yield chord_position(request.id, request.group, request.group_index, request.chord)
-    yield from skipped_positions(request.chain or (), request.reply_to)
 
 
 def _with_results(body: Leaf, values: list[object]) -> Leaf:

@@ -12,14 +12,14 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
-from celeriac._core.execution.chords import ChordPosition, chord_position, skipped_positions
+from celeriac._core.execution.chords import ChordPosition
 from celeriac._core.model.errors import AccessDenied, BackendError, DecodeError, ImproperlyConfigured
 from celeriac._core.model.message import CountLimits, DeadLetter, Message
 from celeriac._core.model.states import FAILURE, READY_STATES
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.runtime.batches import batched
 from celeriac.operations.connections import Connections
-from celeriac.operations.messages import head_of, request_of
+from celeriac.operations.messages import chord_positions, head_of, request_of
 
 COMMIT_WAIT_S = 2.0
 """The longest wait for a worker's commit. A live worker needs milliseconds, and a lost one never commits."""
@@ -127,14 +127,9 @@ def _counted_as_failed(connections: Connections, messages: Sequence[Message]) ->
     return failed_ids
 
 
-def _positions_of(connections: Connections, message: Message) -> list[ChordPosition]:
-    """Return where chords count the failure of a task: its own position, and those of the rest of its chain."""
+def _positions_of(connections: Connections, message: Message) -> Iterator[ChordPosition]:
+    """Yield where chords count the failure of a task: its own position, and those of the rest of its chain."""
     request = request_of(message, connections.message_formats()) if head_of(message).linked else None
-    if request is None:
-        return []
-    positions: list[ChordPosition] = []
-    with suppress(DecodeError):  # a worker cannot follow these links either
-        if request.chord and request.group:
-            positions.append(chord_position(request.id, request.group, request.group_index, request.chord))
-        positions += skipped_positions(request.chain or (), "")
-    return positions
+    if request is not None:
+        with suppress(DecodeError):  # a worker cannot follow these links either
+            yield from chord_positions(request)

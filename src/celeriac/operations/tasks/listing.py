@@ -21,7 +21,7 @@ from celeriac._core.model.calls.hidden import MASK
 from celeriac._core.model.errors import CeleriacError, InvalidArgument
 from celeriac._core.model.message import Message, WaitingState
 from celeriac._core.model.runs.progress import Progress
-from celeriac._core.model.states import FAILURE, SUCCESS
+from celeriac._core.model.states import SUCCESS
 from celeriac._core.monitoring.counts import QueueCounts
 from celeriac._core.monitoring.history import TaskRun
 from celeriac._core.monitoring.search import Match
@@ -37,6 +37,7 @@ from celeriac.operations.failed.selection import (
 )
 from celeriac.operations.messages import TaskMessage, describe_message, listing_limit
 from celeriac.operations.monitoring.workers import ActiveTask, WorkerOperations
+from celeriac.operations.state_words import RESERVED, RUNNING, kept_state
 from celeriac.operations.task_state import evidence_of_letters, state_of
 from celeriac.operations.waiting.actions import DELETING_QUEUE, DelayedFilter, Matcher, WaitingFilter
 from celeriac.operations.waiting.queues import QueueOperations, WaitingTask, describe_waiting, state_of_waiting
@@ -335,7 +336,7 @@ class TaskList:
         active = sorted(self._workers.running(progress=True), key=lambda task: task.started_at or 0)
         rows = {task.id: listed_running(task) for task in active}
         for message in claimed.values():
-            row = rows.get(message.id) or _listed(describe_message(self._connections.app, message), "RESERVED")
+            row = rows.get(message.id) or _listed(describe_message(self._connections.app, message), RESERVED)
             rows[message.id] = replace(row, task=message.task, queue=message.queue)
 
         calls = CallMatcher(self._connections, selection.search, selection.task)
@@ -474,7 +475,7 @@ def listed_running(task: ActiveTask) -> ListedTask:
         queue=task.queue,
         args=task.args,
         kwargs=task.kwargs,
-        state="RUNNING",
+        state=RUNNING,
         at=task.started_at,
         worker=task.worker,
         progress=task.progress,
@@ -482,14 +483,7 @@ def listed_running(task: ActiveTask) -> ListedTask:
 
 
 def _listed_letter(letter: DeadTask) -> ListedTask:
-    if letter.parked:
-        state = "PARKED"
-    elif letter.failed:
-        state = FAILURE
-    else:
-        state = "DEAD"
-
-    row = _listed(letter.message, state)
+    row = _listed(letter.message, kept_state(is_parked=letter.parked, is_failure=letter.failed))
     return replace(row, at=letter.buried_at, detail=letter.reason, worker=letter.worker)
 
 

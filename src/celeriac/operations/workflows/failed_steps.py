@@ -12,7 +12,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 
 from msgspec import Struct
 
@@ -20,10 +20,10 @@ from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.ids import created_at
 from celeriac._core.model.message import DeadLetter, Message
 from celeriac._core.model.states import FAILURE
-from celeriac._core.model.stores.failures import PAGE_MAX
 from celeriac._core.model.workflows.derived_ids import block_of, in_same_block, is_derived
 from celeriac._core.monitoring.history.steps import following_steps, workflow_position_of
 from celeriac.operations.connections import Connections
+from celeriac.operations.failed.selection import letter_pages
 from celeriac.operations.failed.uncommitted import await_commits
 from celeriac.operations.messages import canvas_position_of, head_of, request_of
 from celeriac.operations.workflows.graph import FailedStep, letter_step
@@ -59,7 +59,7 @@ def find_failed_messages(
     """
     workflow = _Membership(connections, task_id, end_id)
     uncommitted = await_commits(connections, workflow.contains)
-    newest = [*islice(newest_failures(connections), _THOROUGH_MAX)] if is_thorough else _recent(connections)
+    newest = [*islice(_newest_failures(connections), _THOROUGH_MAX)] if is_thorough else _recent(connections)
     letters = {each.message.id: each for each in reversed(newest) if workflow.contains(each.message)}
     letters |= {each.message.id: each for each in _of_same_block(connections, task_id)}
     found = {message.id: FailedMessage(_uncommitted_step(message), message) for message in uncommitted}
@@ -72,37 +72,24 @@ def find_failed_messages(
 def _of_same_block(connections: Connections, task_id: str) -> Iterator[DeadLetter]:
     """Yield the failures of the other tasks in the sequence of an id, oldest first."""
     if is_derived(task_id):
-        letters = failures_since(connections, created_at(task_id))
-        yield from (each for each in letters if each.message.id != task_id and in_same_block(each.message.id, task_id))
+        pages = islice(_pages_since(connections, created_at(task_id), oldest_first=True), _PAGES_MAX)
+        for letter in chain.from_iterable(pages):
+            if letter.message.id != task_id and in_same_block(letter.message.id, task_id):
+                yield letter
 
 
-def failures_since(connections: Connections, sent_at: float | None) -> Iterator[DeadLetter]:
-    """Yield a bounded number of the failures since a workflow was sent, oldest first. None stands for any time."""
+def _newest_failures(connections: Connections, sent_at: float | None = None) -> Iterator[DeadLetter]:
+    return chain.from_iterable(_pages_since(connections, sent_at, oldest_first=False))
+
+
+def _pages_since(
+    connections: Connections, sent_at: float | None, *, oldest_first: bool
+) -> Iterator[Sequence[DeadLetter]]:
+    """Yield the pages of the failures since a workflow was sent. None stands for any time."""
     store = connections.broker().failures
-    if store is None:
-        return
-
-    since_at = None if sent_at is None else sent_at - _CLOCK_SKEW_S
-    cursor = None
-    for _ in range(_PAGES_MAX):
-        page = store.page(limit=PAGE_MAX, since_at=since_at, cursor=cursor, oldest_first=True)
-        yield from page.letters
-        cursor = page.cursor
-        if cursor is None:
-            return
-
-
-def newest_failures(connections: Connections, sent_at: float | None = None) -> Iterator[DeadLetter]:
-    """Yield all failures since a workflow was sent, the newest first. None stands for any time."""
-    store = connections.broker().failures
-    since_at = None if sent_at is None else sent_at - _CLOCK_SKEW_S
-    cursor = None
-
-    while store is not None:
-        page = store.page(limit=PAGE_MAX, since_at=since_at, cursor=cursor)
-        yield from page.letters
-        if (cursor := page.cursor) is None:
-            return
+    if store is not None:
+        since_at = None if sent_at is None else sent_at - _CLOCK_SKEW_S
+        yield from letter_pages(store, since_at=since_at, oldest_first=oldest_first)
 
 
 def failed_steps_of(connections: Connections, end_ids: Collection[str]) -> dict[str, list[DeadLetter]]:
@@ -113,7 +100,7 @@ def failed_steps_of(connections: Connections, end_ids: Collection[str]) -> dict[
     wanted_ids = set(end_ids)
     sent_at = min(created_at(end_id) or 0.0 for end_id in wanted_ids)
     found: dict[str, list[DeadLetter]] = {}
-    for letter in newest_failures(connections, sent_at or None):
+    for letter in _newest_failures(connections, sent_at or None):
         position = canvas_position_of(connections.app, letter.message)
         if position is not None and position.end_id in wanted_ids:
             found.setdefault(position.end_id, []).append(letter)

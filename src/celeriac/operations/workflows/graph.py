@@ -24,8 +24,9 @@ from celeriac._core.monitoring.history import TaskRun, WorkflowStep
 from celeriac._core.monitoring.history.workflows import STEPS_MAX, is_failure
 from celeriac._features.durable.journals.messages import without_spent_timers
 from celeriac.operations.connections import Connections
-from celeriac.operations.messages import head_of
+from celeriac.operations.messages import error_text, head_of
 from celeriac.operations.monitoring.workers import WorkerOperations
+from celeriac.operations.state_words import DEAD, RESERVED, RUNNING, kept_state
 from celeriac.operations.task_state import (
     FAILED_STATES,
     FINAL_STATES,
@@ -128,17 +129,11 @@ class _FoundMessage(Struct, frozen=True):
 def letter_step(letter: DeadLetter) -> FailedStep:
     """Describe the failure or the dead letter of a step."""
     head = head_of(letter.message)
-
-    # The reason of a failure, such as ``failed: KeyError``, lacks the error's text. That of a dead letter says more.
-    error = letter.reason
-    if letter.failed and letter.error is not None:
-        error = ": ".join(filter(None, (letter.error.exception, letter.error.text)))
-
     return FailedStep(
         id=head.id,
         name=head.shadow or head.task,
         state=FAILURE,
-        error=error,
+        error=error_text(letter),
         failed_at=letter.buried_at,
         can_retry=True,
     )
@@ -317,21 +312,21 @@ class _Collector:
         """Replace the states of earlier runs by what the broker and the workers have now."""
         live = {found.head.id: found.state for found in messages if found.head.id in self._tasks}
         # The workers are asked only if a task may be running: its message is claimed, or its state is unknown.
-        if "RESERVED" in live.values() or not all(task.state for task in self._tasks.values()):
-            live |= {task.id: "RUNNING" for task in WorkerOperations(self._connections).running()}
+        if RESERVED in live.values() or not all(task.state for task in self._tasks.values()):
+            live |= {task.id: RUNNING for task in WorkerOperations(self._connections).running()}
         for task in self._tasks.values():
             if task.state != SUCCESS:
                 task.state = live.get(task.id, task.state)
 
     def _find_letters(self, known: Mapping[str, DeadLetter]) -> None:
         """Mark the failed steps that can be retried, and add the later steps that only their messages name."""
-        failed = [task for task in self._tasks.values() if task.failure or task.state in {FAILURE, "DEAD"}]
+        failed = [task for task in self._tasks.values() if task.failure or task.state in {FAILURE, DEAD}]
         letters = {**known, **self._connections.letters([task.id for task in failed[:_TASKS_MAX]], may_scan=True)}
         self._decide_states([letters[task.id] for task in failed if task.id in letters and task.state in FAILED_STATES])
 
         for number, task in enumerate(failed):
             letter = letters.get(task.id)
-            if task.state not in {*PROPAGATE_STATES, "DEAD"}:  # it was retried, and is waiting or running
+            if task.state not in {*PROPAGATE_STATES, DEAD}:  # it was retried, and is waiting or running
                 task.failure = None
             elif letter is not None and task.state in FAILED_STATES:
                 task.failure = replace(task.failure, can_retry=True) if task.failure else letter_step(letter)
@@ -407,12 +402,7 @@ def _found_queued(connections: Connections, views: Sequence[PeekedMessage]) -> I
 
 
 def _found_letter(letter: DeadLetter) -> _FoundMessage:
-    if letter.parked:
-        state = "PARKED"
-    elif letter.failed:
-        state = FAILURE
-    else:
-        state = "DEAD"
+    state = kept_state(is_parked=letter.parked, is_failure=letter.failed)
     return _FoundMessage(head_of(letter.message), letter.message, state)
 
 
@@ -494,7 +484,7 @@ def _fold_siblings(tasks: dict[str, _Task], kept_id: str) -> list[_Task]:
                 task.id != kept_id,
                 not task.failure,
                 task.state == SUCCESS,
-                task.state != "RUNNING",
+                task.state != RUNNING,
                 task.id,
             )
         )

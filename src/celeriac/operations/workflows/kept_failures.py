@@ -16,16 +16,15 @@ from celeriac._core.model.message import DeadLetter, Record
 from celeriac._core.model.ports import FailureStore
 from celeriac._core.model.runs.progress import Progress
 from celeriac._core.model.states import FAILURE
-from celeriac._core.model.stores.failures import PAGE_MAX
 from celeriac._core.monitoring.history.workflows import WorkflowPosition, WorkflowRecord
 from celeriac._core.monitoring.search import Match
 from celeriac._core.monitoring.shown_calls import ShownCall
 from celeriac.operations.bulk import decode_cursor, encode_cursor
 from celeriac.operations.connections import Connections
-from celeriac.operations.messages import canvas_position_of, head_of
+from celeriac.operations.failed.selection import letter_pages
+from celeriac.operations.messages import canvas_position_of, error_text, head_of
 from celeriac.operations.task_state import FAILED_STATES, Evidence, begun_journals, evidence_of_letters, state_of
 from celeriac.operations.workflows.canvases import name_of_canvas, name_of_record
-from celeriac.operations.workflows.graph import letter_step
 from celeriac.operations.workflows.matching import WorkflowQuery
 from celeriac.operations.workflows.model import Candidate, WorkflowError, WorkflowSummary
 
@@ -49,13 +48,8 @@ class FailedWorkflows:
     def candidates(self, position: str | None) -> Iterator[Candidate]:
         """Yield the failures before a position. Raises InvalidArgument."""
         until_at = None if position is None else decode_cursor(position, float) - _TICK_S
-        cursor = None
-
-        while True:
-            page = self._store.page(limit=PAGE_MAX, until_at=until_at, cursor=cursor)
-            yield from self._examine(page.letters)
-            if (cursor := page.cursor) is None:
-                return
+        for letters in letter_pages(self._store, until_at=until_at):
+            yield from self._examine(letters)
 
     def _examine(self, letters: Sequence[DeadLetter]) -> Iterator[Candidate]:
         app = self._connections.app
@@ -98,7 +92,7 @@ class FailedWorkflows:
 
     def _error_of(self, letter: DeadLetter, call: str) -> WorkflowError:
         """Return the error of a letter. `call` stands for the letter's own task, unless a called task has raised it."""
-        error = WorkflowError(text=letter_step(letter).error, task_id=letter.message.id, call=call)
+        error = WorkflowError(text=error_text(letter), task_id=letter.message.id, call=call)
         origin = None if letter.error is None else letter.error.origin
         if origin is None:
             return error
