@@ -22,7 +22,7 @@ from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted, one_line
 from celeriac.cli.typed_options import pass_group
 from celeriac.operations.deployment.clearing import StoreClearing
-from celeriac.operations.waiting.durable_messages import may_have_waiting_tasks
+from celeriac.operations.waiting.ending import may_have_waiting_tasks
 
 _LISTED_MAX = 20
 _NO_CLEAN_UP = (

@@ -11,7 +11,6 @@ A durable task that waits has a timer in its queue. If the wait ends early, the 
 stands for a task. Such a *spent timer* is left out of lists and counts.
 
 A call whose message is deleted, dropped or purged will never reach a worker, but its caller and its workflow may be
-waiting for it. `ending.py` therefore ends such a call, with `durable_messages.py` for durable tasks. A revoked call keeps
-its message. If that message is delayed and something waits for it, `_core/control/revocation.py` makes it due, so that
-a worker ends the call at once.
+waiting for it. `ending.py` therefore ends such a call. A revoked call keeps its message. If that message is delayed and
+something waits for it, `_core/control/revocation.py` makes it due, so that a worker ends the call at once.
 """

@@ -57,7 +57,7 @@ from celeriac.operations.waiting.actions import (
     WaitingFilter,
 )
 from celeriac.operations.waiting.counts import RateMeter, Rates, SampleCache
-from celeriac.operations.waiting.durable_messages import may_have_waiting_tasks
+from celeriac.operations.waiting.ending import may_have_waiting_tasks
 from celeriac.operations.waiting.selection import key_of_lane, select_lanes, tasks_outside
 from celeriac.result.diagnosis import REPLY_TIMEOUT_S
 
