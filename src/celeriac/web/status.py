@@ -59,9 +59,9 @@ def status_response(app: Celeriac, task_id: str, view: str, *, tracebacks: bool)
         status = read_status(app, task_id, tracebacks=tracebacks)
     except RequestError as error:
         return error.as_json(), error.status
-    return {
-        "task": status if view == "status" else {"id": task_id, "executed": status["status"] == states.SUCCESS}
-    }, 200
+
+    shown = status if view == "status" else {"id": task_id, "executed": status["status"] == states.SUCCESS}
+    return {"task": shown}, 200
 
 
 RESPONSE_HEADERS = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}

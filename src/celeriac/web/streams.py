@@ -73,7 +73,7 @@ async def _messages(
             with server_errors("result_backend"):
                 events = await reader.await_events(remaining_s)
         except RequestError as error:
-            yield _unavailable(error)
+            yield ServerSentEvent(json.dumps(error.as_json()), event="unavailable")
             return
 
 
@@ -83,7 +83,3 @@ def _data_of(event: StreamEvent) -> dict[str, Any]:
     if event.kind == "gap":
         return {"reason": event.value}
     return {"value": as_json_value(event.value), "source": event.source}
-
-
-def _unavailable(error: RequestError) -> ServerSentEvent:
-    return ServerSentEvent(json.dumps(error.as_json()), event="unavailable")

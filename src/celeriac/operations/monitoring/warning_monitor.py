@@ -208,7 +208,7 @@ class _Announcer:
             if not self.take_lease(extra_s=_SEND_S):
                 return
 
-            announcement = self._announcement(change, self._record)
+            announcement = self._announcement(change)
             is_sent = self._send(announcement)
             if is_sent:
                 self._record.add(announcement)
@@ -234,10 +234,10 @@ class _Announcer:
             if new == old or store.compare_and_set(self._record_key, old, new, _RECORD_KEEP_S):
                 self._unrecorded.clear()
 
-    def _announcement(self, change: _Change, record: _Record) -> Announcement:
+    def _announcement(self, change: _Change) -> Announcement:
         names = sorted(change.names - {_WHOLE})
         return Announcement(
-            id=_digest(record.last_id, change.status, change.kind, *names),
+            id=_digest(self._record.last_id, change.status, change.kind, *names),
             status=change.status,
             kind=change.kind,
             names=names,

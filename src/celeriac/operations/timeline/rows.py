@@ -20,7 +20,7 @@ from celeriac._features.durable.journals.views import JournalEntry, JournalEvent
 from celeriac._features.durable.rules import StepOutcome
 from celeriac.operations.state_words import RUNNING, TIMED_OUT, UNFINISHED, count_states
 from celeriac.operations.tasks.details import TaskAttempt, TaskDetails
-from celeriac.operations.timeline.model import Mark, RowKind, TimelineRow
+from celeriac.operations.timeline.model import Mark, TimelineRow
 
 PAGE_ROWS = 100
 """A timeline of up to this many rows is not folded. So many rows are shown from `rows_from` on."""
@@ -151,19 +151,15 @@ def step_rows(task: TaskDetails, journal: JournalView, marks: Sequence[Mark]) ->
     return _with_marks(rows, marks)
 
 
-def step_key(name: str) -> str:
-    """Return the key of the row for a durable call."""
-    return f"step:{name}"
-
-
 def _step_row(entry: JournalEntry, journal: JournalView) -> TimelineRow:
+    assert entry.kind != "done"  # a view leaves out the answers of `durable.done`
     state = _state_of(entry, journal)
     ended_at = entry.ended_at or entry.left_at
     is_error = entry.outcome == "error"
 
     return TimelineRow(
-        key=step_key(entry.name),
-        kind=_kind_of(entry),
+        key=f"step:{entry.name}",
+        kind=entry.kind,
         name=entry.name,
         state=state,
         started_at=entry.started_at,
@@ -173,11 +169,6 @@ def _step_row(entry: JournalEntry, journal: JournalView) -> TimelineRow:
         value=None if is_error else entry.text,
         error=entry.text if is_error else None,
     )
-
-
-def _kind_of(entry: JournalEntry) -> RowKind:
-    assert entry.kind != "done"  # a view leaves out the answers of `durable.done`
-    return entry.kind
 
 
 def _state_of(entry: JournalEntry, journal: JournalView) -> str:

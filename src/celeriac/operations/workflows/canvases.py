@@ -16,7 +16,7 @@ from contextlib import suppress
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured, NotFound
+from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac._core.model.marks.internal_tasks import UNLISTED_TASKS
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, RECEIVED, REVOKED, SUCCESS
@@ -92,15 +92,11 @@ class Canvases:
         except ImproperlyConfigured:  # the history is optional
             return False
 
-    def dismiss(self, workflow_id: str) -> None:
-        """Implement `WorkflowOperations.dismiss`."""
-        if not self._connections.history().workflow_index().remove(workflow_id):
-            raise NotFound("id", f"no workflow with the id {workflow_id[:100]!r} is listed")
-
     def graph(self, task_id: str, *, fold: bool = True) -> WorkflowGraph:
         """Implement `WorkflowOperations.graph`. Without `fold`, each node is one task."""
         record = self._record(task_id)
-        in_broker = self._failed_in_broker(task_id, record, is_thorough=record is None and not is_derived(task_id))
+        is_unknown = record is None and not is_derived(task_id)
+        in_broker = find_failed_messages(self._connections, task_id, record, is_thorough=is_unknown)
         seeds = [step.id for step in self._failed_steps(task_id, record, in_broker)]
         if record is not None:
             seeds.append(record.last_id)
@@ -197,7 +193,7 @@ class Canvases:
         If nothing else is known of the id, more of the kept failures are searched.
         """
         follows_all = record is not None and self._follows_all_steps(task_id, record)
-        in_broker = self._failed_in_broker(task_id, record, is_thorough=is_unknown)
+        in_broker = find_failed_messages(self._connections, task_id, record, is_thorough=is_unknown)
         steps = [step for step in self._failed_steps(task_id, record, in_broker) if step.id != task_id]
         for step, links in self._with_links(steps[:_DECODED_MAX], in_broker):
             name = next((later.name for later in links.later_steps if later.id == task_id), None)
@@ -232,14 +228,8 @@ class Canvases:
             if found is not None:
                 app = self._connections.app
                 position = canvas_position_of(app, found.message)
-                yield (
-                    step,
-                    _Links(
-                        steps_after(app, found.message),
-                        head_of(found.message).group,
-                        None if position is None else position.end_id,
-                    ),
-                )
+                end_id = None if position is None else position.end_id
+                yield step, _Links(steps_after(app, found.message), head_of(found.message).group, end_id)
             elif step.id in runs:
                 yield step, _Links(runs[step.id].steps, runs[step.id].group_id)
             else:
@@ -254,12 +244,6 @@ class Canvases:
             self._catch_up([record])
         return record
 
-    def _failed_in_broker(
-        self, task_id: str, record: WorkflowRecord | None, *, is_thorough: bool = False
-    ) -> Mapping[str, FailedMessage]:
-        end_id = "" if record is None else record.end_id
-        return find_failed_messages(self._connections, task_id, end_id, is_thorough=is_thorough)
-
     def _failed_steps(
         self, task_id: str, record: WorkflowRecord | None, in_broker: Mapping[str, FailedMessage]
     ) -> Sequence[FailedStep]:
@@ -271,7 +255,7 @@ class Canvases:
         record = record or self._record_of_later_step(task_id)
         if record is not None:
             stopped = (event for event in record.steps.values() if event.state in PROPAGATE_STATES)
-            steps |= {event.id: _step(event, can_retry=False) for event in stopped if not event.is_concluded}
+            steps |= {event.id: _step(event) for event in stopped if not event.is_concluded}
         return sorted(steps.values(), key=lambda step: step.failed_at)
 
     def _record_of_later_step(self, task_id: str) -> WorkflowRecord | None:
@@ -395,9 +379,9 @@ def _shown(name: str) -> str:
     return "" if name in UNLISTED_TASKS else name
 
 
-def _step(event: StepEvent, *, can_retry: bool) -> FailedStep:
+def _step(event: StepEvent) -> FailedStep:
     return FailedStep(
-        id=event.id, name=event.name, state=event.state, error=event.error, failed_at=event.at, can_retry=can_retry
+        id=event.id, name=event.name, state=event.state, error=event.error, failed_at=event.at, can_retry=False
     )
 
 

@@ -22,6 +22,7 @@ from celeriac._core.model.message import DeadLetter, Message
 from celeriac._core.model.states import FAILURE
 from celeriac._core.model.workflows.derived_ids import block_of, in_same_block, is_derived
 from celeriac._core.monitoring.history.steps import following_steps, workflow_position_of
+from celeriac._core.monitoring.history.workflows import WorkflowRecord
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed.selection import letter_pages
 from celeriac.operations.failed.uncommitted import await_commits
@@ -47,17 +48,17 @@ class FailedMessage(Struct, frozen=True):
 
 
 def find_failed_messages(
-    connections: Connections, task_id: str, end_id: str, *, is_thorough: bool
+    connections: Connections, task_id: str, record: WorkflowRecord | None, *, is_thorough: bool
 ) -> dict[str, FailedMessage]:
     """Return the failed steps in the workflow of a task or a group, by id.
 
     Args:
         connections: The app's servers.
         task_id: The task or the group.
-        end_id: The last id of its workflow, or an empty string.
+        record: That of its workflow, if the task history has one.
         is_thorough: Whether to test as many failures for membership as a page of the list of workflows examines.
     """
-    workflow = _Membership(connections, task_id, end_id)
+    workflow = _Membership(connections, task_id, end_id="" if record is None else record.end_id)
     uncommitted = await_commits(connections, workflow.contains)
     newest = [*islice(_newest_failures(connections), _THOROUGH_MAX)] if is_thorough else _recent(connections)
     letters = {each.message.id: each for each in reversed(newest) if workflow.contains(each.message)}

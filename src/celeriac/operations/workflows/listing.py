@@ -16,7 +16,7 @@ from operator import attrgetter
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured, InvalidArgument
+from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured, InvalidArgument, NotFound
 from celeriac._core.model.ports.broker import why_no_failures
 from celeriac._core.monitoring.search import Match
 from celeriac._features.durable.journals.index import scan_index
@@ -256,7 +256,8 @@ class WorkflowOperations:
         Raises:
             NotFound: The task history has no canvas with this id.
         """
-        self._canvases.dismiss(workflow_id)
+        if not self._connections.history().workflow_index().remove(workflow_id):
+            raise NotFound("id", f"no workflow with the id {workflow_id[:100]!r} is listed")
 
     def graph(self, task_id: str) -> WorkflowGraph:
         """Return the canvas of a task or a group: its name, its failed steps, and the 200 nodes nearest to it.
