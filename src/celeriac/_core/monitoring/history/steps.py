@@ -1,10 +1,27 @@
-"""The tasks that a message names as following its own, and its position in its workflow.
+"""What one message tells about its workflow: the tasks that follow its own, and its position.
 
-A workflow has no record of its own, so both are read from the signatures and the ids in a message. A task's
-`WorkflowPosition` names the workflow's end.
+A chain, a group or a chord is not stored as a whole. Each of its messages only carries the signatures of what comes
+next. The task history and the operations still have to show the workflow, so this module answers two questions from a
+single message:
 
-Among derived ids, the id of a group follows those of its members, and the id of a chord's body follows that of its
-header group (`celeriac._core.model.workflows.derived_ids`).
+- Which tasks follow this one? `following_steps` lists them, for graphs and for ending the workflow of a deleted task.
+- Which workflow is this task in, and is that over when the task is? `workflow_position_of` names the workflow's end,
+  by which the index of workflows knows it, and the role of the task.
+
+| The message | The end | The role |
+|---|---|---|
+| It has a chord body, or the rest of a chain. | The last task or the final group of that | ``step`` |
+| Nothing follows, and it is a member of a group with derived ids. | That group | ``member`` |
+| Nothing follows, and it is a member of any other group, whose size is unknown. | That group | ``last`` |
+| Nothing follows, and it is the last step of a chain, or the body of a chord. | Its own task | ``last`` |
+| It cannot be decoded, has a derived id, and its run has sent a task of the same block. | Unknown | ``step`` |
+| It cannot be decoded, has a derived id, and its run has sent no such task. | Unknown | ``last`` |
+| Any other, and one whose workflow a durable task has sent with `durable.call` | It has no position. | |
+
+The body of a chord carries the group id of its header, as the members do, and no message has the size of a group. The
+order of derived ids (`celeriac._core.model.workflows.derived_ids`) settles both. In ``chord([a, b], c)``, the tasks ``a``
+and ``b`` have the positions 0 and 1 in their block, the group has 2, and ``c`` has 3. So a task is a member if its id
+sorts before that of its group, and is the last member if it comes directly before it.
 """
 
 from __future__ import annotations
@@ -64,6 +81,57 @@ def _walk_from(request: RequestFields) -> _Walk:
     return walk
 
 
+class _Walk:
+    """A traversal of signatures that collects their tasks.
+
+    `after` has the ids of what has to finish before a signature starts. Each method returns the `after` of whatever
+    follows that signature.
+    """
+
+    def __init__(self) -> None:
+        self.steps: list[WorkflowStep] = []
+        self.callers: list[Caller] = []
+
+    def follow(self, signatures: Sequence[Any], after: tuple[str, ...]) -> tuple[str, ...]:
+        """Collect signatures that run in sequence, and return the ids of the last tasks."""
+        for signature in signatures:
+            expression = expression_of(signature)
+            after = self._visit(expression, after)
+            # The body of a chord carries the steps after it, as a chain in reverse order.
+            rest = list(reversed(expression.options.get("chain") or ()))
+            after = self.follow(rest, after)
+        return after
+
+    def _visit(self, expression: Expression, after: tuple[str, ...]) -> tuple[str, ...]:
+        if isinstance(expression, Leaf):
+            task_id = expression.options.get("task_id")
+            if not isinstance(task_id, str):
+                return after
+
+            self.steps.append(WorkflowStep(task_id, expression.task, after))
+            if (caller := caller_of(expression.options)) is not None:
+                self.callers.append(caller)
+            for link in expression.links:
+                self._visit(link, (task_id,))
+
+            # The last step of a chain in a chord header carries the chord's body.
+            body = expression.options.get("chord")
+            group_id = expression.options.get("group_id")
+            if body is not None:
+                self.follow([body], (group_id, task_id) if isinstance(group_id, str) else (task_id,))
+            return (task_id,)
+
+        if isinstance(expression, Chain):
+            for step in expression.steps:
+                after = self._visit(step, after)
+            return after
+
+        if isinstance(expression, Chord):
+            return self._visit(expression.body, self._visit(expression.header, after))
+
+        return tuple(last for member in expression.members for last in self._visit(member, after)) or after
+
+
 def workflow_position_of(
     head: Head, request: RequestFields | None, sent: Sequence[Message] = ()
 ) -> WorkflowPosition | None:
@@ -91,39 +159,6 @@ def workflow_position_of(
     return WorkflowPosition("", role="step" if has_next else "last", group_ids=(head.group,) if head.group else ())
 
 
-class KnownPositions:
-    """A cache of the positions of recent runs.
-
-    Finding a position requires decoding a message. But all header tasks of a chord have the same position, and the
-    steps of a chain have the same end. So once one of their messages has been decoded, the others need not be if their
-    runs succeed.
-    """
-
-    def __init__(self) -> None:
-        self._positions: dict[str, WorkflowPosition] = {}
-        """By the group id for the header tasks of a chord, and by the block of derived ids for a chain."""
-
-    def add(self, head: Head, request: RequestFields, position: WorkflowPosition) -> None:
-        """Remember the position that a message has given."""
-        if len(self._positions) >= _KNOWN_MAX:
-            self._positions.clear()
-        if head.group and request.chord is not None and head.id < head.group:
-            self._positions[head.group] = position
-        elif request.chain and not position.group_ids and in_same_block(head.id, position.end_id):
-            self._positions[block_of(head.id)] = WorkflowPosition(position.end_id, position.end_name)
-
-    def get(self, head: Head, sent: Sequence[Message]) -> WorkflowPosition | None:
-        """Return the position of a successful run, or None if its message has to be decoded."""
-        if head.group:
-            # The id of a member comes before that of its group, and the id of the body after it.
-            is_member = not sent and head.id < head.group and in_same_block(head.id, head.group)
-            return self._positions.get(head.group) if is_member else None
-        position = self._positions.get(block_of(head.id))
-        if position is not None and head.id == position.end_id:
-            return WorkflowPosition(head.id, head.task, "last")
-        return position if sent and head.parent_id else None
-
-
 def _position_in(request: RequestFields) -> WorkflowPosition | None:
     """Return the position that a decoded message gives its task, or None if the task is in no workflow."""
     following = request.chord or (request.chain[0] if request.chain else None)  # a chain is in reverse order
@@ -138,9 +173,9 @@ def _position_in(request: RequestFields) -> WorkflowPosition | None:
             end.id, end.name, group_ids=groups, total=None if groups else _total(request), seed=end.seed
         )
 
-    if not (groups or request.chain is not None or (request.parent_id and is_derived(request.id))):
-        return None
-    return _position_at_end(request, groups)
+    # The last step of a chain still has an empty chain, or else a parent and a derived id.
+    is_in_workflow = groups or request.chain is not None or (request.parent_id and is_derived(request.id))
+    return _position_at_end(request, groups) if is_in_workflow else None
 
 
 def _position_at_end(request: RequestFields, groups: tuple[str, ...]) -> WorkflowPosition:
@@ -148,8 +183,8 @@ def _position_at_end(request: RequestFields, groups: tuple[str, ...]) -> Workflo
     group_id = _final_group({"task_id": request.id, "group_id": request.group, "group_index": request.group_index})
     if group_id is None or not in_same_block(request.id, group_id):
         return WorkflowPosition(group_id or request.id, request.task, "last", group_ids=groups)
-    # The task is a member of the final group, whose size no message has. But the id of a group directly follows that of
-    # its last member, so that member can tell the size from its own index.
+
+    # The task is a member of the final group. Only the last member can tell the size, from its own index.
     is_last = position_of(request.id) + 1 == position_of(group_id)
     group_size = (request.group_index or 0) + 1 if is_last else None
     return WorkflowPosition(group_id, request.task, "member", group_size=group_size, group_ids=groups)
@@ -228,46 +263,37 @@ def _seed_in(options: Mapping[str, Any]) -> str:
     return seed if isinstance(seed, str) and seed.isascii() else ""
 
 
-class _Walk:
-    """A traversal of signatures that collects their tasks."""
+class KnownPositions:
+    """A cache of the positions of recent runs.
+
+    Finding a position requires decoding a message. But all header tasks of a chord have the same position, and the
+    steps of a chain have the same end. So once one of their messages has been decoded, the others need not be if their
+    runs succeed.
+    """
 
     def __init__(self) -> None:
-        self.steps: list[WorkflowStep] = []
-        self.callers: list[Caller] = []
+        self._positions: dict[str, WorkflowPosition] = {}
+        """By the group id for the header tasks of a chord, and by the block of derived ids for a chain."""
 
-    def follow(self, signatures: Sequence[Any], after: tuple[str, ...]) -> tuple[str, ...]:
-        """Collect signatures that run in sequence, and return the ids of the last tasks."""
-        for signature in signatures:
-            expression = expression_of(signature)
-            # The body of a chord carries the steps after it.
-            after = self.follow(list(reversed(expression.options.get("chain") or ())), self._visit(expression, after))
-        return after
+    def add(self, head: Head, request: RequestFields, position: WorkflowPosition) -> None:
+        """Remember the position that a message has given."""
+        if len(self._positions) >= _KNOWN_MAX:
+            self._positions.clear()
 
-    def _visit(self, expression: Expression, after: tuple[str, ...]) -> tuple[str, ...]:
-        if isinstance(expression, Leaf):
-            task_id = expression.options.get("task_id")
-            if not isinstance(task_id, str):
-                return after
+        is_header_task = request.chord is not None and head.id < (head.group or "")
+        if head.group and is_header_task:
+            self._positions[head.group] = position
+        elif request.chain and not position.group_ids and in_same_block(head.id, position.end_id):
+            self._positions[block_of(head.id)] = WorkflowPosition(position.end_id, position.end_name)
 
-            self.steps.append(WorkflowStep(task_id, expression.task, after))
-            if (caller := caller_of(expression.options)) is not None:
-                self.callers.append(caller)
-            for link in expression.links:
-                self._visit(link, (task_id,))
+    def get(self, head: Head, sent: Sequence[Message]) -> WorkflowPosition | None:
+        """Return the position of a successful run, or None if its message has to be decoded."""
+        if head.group:
+            is_member = not sent and head.id < head.group and in_same_block(head.id, head.group)
+            return self._positions.get(head.group) if is_member else None
 
-            # The last step of a chain in a chord header carries the chord's body.
-            body = expression.options.get("chord")
-            group_id = expression.options.get("group_id")
-            if body is not None:
-                self.follow([body], (group_id, task_id) if isinstance(group_id, str) else (task_id,))
-            return (task_id,)
-
-        if isinstance(expression, Chain):
-            for step in expression.steps:
-                after = self._visit(step, after)
-            return after
-
-        if isinstance(expression, Chord):
-            return self._visit(expression.body, self._visit(expression.header, after))
-
-        return tuple(last for member in expression.members for last in self._visit(member, after)) or after
+        position = self._positions.get(block_of(head.id))
+        if position is not None and head.id == position.end_id:
+            return WorkflowPosition(head.id, head.task, "last")
+        # Only a step in the middle is certain to be like the others. The first one also has the length of the chain.
+        return position if sent and head.parent_id else None
