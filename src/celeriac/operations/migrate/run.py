@@ -1,13 +1,24 @@
-"""The phases of a move: its checks, its marks, and the order in which it copies.
+"""One move from a source store to a destination: its checks, its marks, and the order in which it copies.
 
-A move may be interrupted, and can be repeated. Besides the receipts of its items (`copying.py`), it therefore leaves
-two kinds of note in the stores:
+During a move, a task is in both stores, and a message may arrive in the destination before all that it needs. So no
+worker or scheduler may use either store until the copy is whole, and none may use the source afterwards. The command may
+also be killed at any point and run again, so it keeps how far it has come in the stores themselves:
 
-- A mark keeps workers and schedulers from using a store. That of the source stays, and also keeps senders away. That of
-  the destination is removed when the move is complete.
+- A mark keeps workers and schedulers from using a store. That of the source also keeps senders away.
 - The *move record* is the destination's lasting note of a move from this source, and says whether the move is complete.
 
-The command calls `require_unused`, `recover_claims`, `survey` and `run`, in that order.
+| The move | Source | Destination | What `StoreMove.run` does |
+|---|---|---|---|
+| Not begun | No mark | No mark and no record | It writes the marks and the record, and copies everything. |
+| Begun | Marked | Marked, with an incomplete record | It copies the items that have no receipt (`copying.py`). |
+| Complete | Marked | No mark, and a complete record | It copies what has been sent to the source since, while workers may run. |
+
+A move becomes complete at the end of a run that leaves nothing missing and no conflict. The command takes these steps:
+
+1. `require_unused` refuses the move while a worker or a scheduler is running.
+2. `recover_claims` returns the messages of dead workers to their queues, so that they are copied too.
+3. `survey` counts what is missing or in conflict, for the operator to confirm.
+4. `run` marks the stores, copies, and completes the move.
 """
 
 from __future__ import annotations
@@ -73,6 +84,8 @@ class StoreMove:
         if self.source.broker is not None and self.destination.broker is None:
             raise MoveRefused(f"{self.destination.name} cannot be a broker; use SQLite, Redis, PostgreSQL or MySQL")
 
+        # A marked source means that this move continues an earlier one, whose id is part of the keys of its receipts.
+        # Marks are written to all stores at a URL, so it is enough to read the first.
         found = read_mark(self.source.transfers[0])
         self._mark = found or MoveMark(new_id(), self.source.name, self.destination.name, time.time())
         self._record_key = f"{MOVE_PREFIX}from:{self._mark.source[-300:]}"
@@ -89,9 +102,17 @@ class StoreMove:
         """Raise MoveRefused unless this move is new, or continues the one that has marked the stores.
 
         `record` is the destination's record of a move from this source, or None if it has none.
+
+        | Refused if | Reason |
+        |---|---|
+        | The source is the destination of an incomplete move. | It has only a part of the data. |
+        | The source was moved to another destination. | Its tasks would run in both. |
+        | The destination has a mark or a record of another move, or is a source. | It has tasks that would run again. |
+        | The move began over `_REPEAT_DAYS` ago. | Its receipts expire, so tasks would be copied twice. |
         """
         mark = self._mark
         name = self.destination.name
+        # With a record, the destination is the right one even if its URL is now spelled differently.
         is_for_other_destination = record is None and mark.destination != name
         if not mark.is_on_source or is_for_other_destination:
             raise MoveRefused(mark.refusal())
@@ -148,6 +169,7 @@ class StoreMove:
             if stores.broker is not None and not users:
                 users.update(answering_workers(self._app, stores.broker))  # Celery's workers keep no record
 
+        # Workers keep their records in the app's state store, which may be at neither URL.
         state = self.stores_elsewhere().get("state store")
         if isinstance(state, StateBackend) and not self.is_complete:
             with closing(state):
@@ -224,12 +246,28 @@ class StoreMove:
         # Workers may use the destination only once nothing is left to copy. If the source has changed during the copy,
         # a late message may have been copied without its state.
         if self.is_complete or not (left.missing or left.conflicts):
-            self._hand_over_state()
-            record = replace(self._mark, is_on_source=False, is_complete=True)
-            write_mark(self.destination.transfers[:1], record, self._record_key)
-            write_mark(self.destination.transfers, None)
-            self.is_complete = True
+            self._complete()
         return left
+
+    def _begin(self) -> None:
+        """Close the source, and also the destination unless workers may already use it."""
+        write_mark(self.source.transfers, self._mark)
+        if not self.is_complete:
+            record = replace(self._mark, is_on_source=False)
+            write_mark(self.destination.transfers, record)
+            write_mark(self.destination.transfers[:1], record, self._record_key)
+        self._has_begun = True
+
+        if self.source.broker is not None:
+            self.source.broker.transfer().sort_messages()
+
+    def _complete(self) -> None:
+        """Let workers use the destination. Its mark is removed last, so that an interruption leaves it closed."""
+        self._hand_over_state()
+        record = replace(self._mark, is_on_source=False, is_complete=True)
+        write_mark(self.destination.transfers[:1], record, self._record_key)
+        write_mark(self.destination.transfers, None)
+        self.is_complete = True
 
     def _hand_over_state(self) -> None:
         """Let the new broker take over what a state store keeps for the old one, if that store is not a part of it."""
@@ -239,16 +277,6 @@ class StoreMove:
         hand_over_state(self._app.conf, *urls, is_whole=True)
         # The state store may have been moved to the same destination, which the settings do not say yet.
         hand_over_state(self._app.conf, *urls, is_whole=True, make_store=self.destination.make_state)
-
-    def _begin(self) -> None:
-        write_mark(self.source.transfers, self._mark)
-        if not self.is_complete:
-            record = replace(self._mark, is_on_source=False)
-            write_mark(self.destination.transfers, record)
-            write_mark(self.destination.transfers[:1], record, self._record_key)
-        self._has_begun = True
-        if self.source.broker is not None:
-            self.source.broker.transfer().sort_messages()
 
 
 def _are_same(source: Stores, destination: Stores) -> bool:
