@@ -1,4 +1,8 @@
-"""The answer of every endpoint that changes many tasks. The browser asks for one page at a time (`static/bulk.js`)."""
+"""The answer of every endpoint that changes many tasks.
+
+Such an action may take several requests, each of which changes one page of the tasks (`static/bulk.js`). Its parameter
+`page` then says where to continue, and whether only to count the tasks.
+"""
 
 from __future__ import annotations
 

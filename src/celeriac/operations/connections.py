@@ -146,7 +146,7 @@ class Connections:
 
         with suppress(ImproperlyConfigured):  # an app need not have a state store
             facts = self.results().facts()
-            # An *addressed* backend sends each result to its caller instead of storing it, so it is no store.
+            # An addressed backend sends each result to its caller instead of storing it, so it is no store.
             if facts is not None and not facts.addressed:
                 found.setdefault(
                     facts.store_id, NamedStore("result store", lambda: self.results().backend(), is_needed=False)

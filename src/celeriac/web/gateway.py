@@ -1,9 +1,6 @@
 """The gateway: an ASGI application that sends tasks, reads results and revokes tasks for clients that speak JSON.
 
-Clients may call only the exposed tasks, and may read and revoke only the calls of those. The gateway therefore has to
-tell from an id whether it belongs to an exposed task, although a stored result does not name its task. So the ids that
-it generates are marked: they contain a checksum of the task's name. `Exposure` recognizes marked ids, and looks up or
-remembers the task of any other id.
+Clients may call only the exposed tasks, and may read and revoke only the calls of those, which `Exposure` recognizes.
 """
 
 from __future__ import annotations

@@ -396,7 +396,7 @@ def serve(
     """Serve an application with uvicorn until SIGINT or SIGTERM.
 
     Args:
-        asgi_app: The application. It is wrapped in a `AccessMiddleware`, in addition to any that it has.
+        asgi_app: The application. It is wrapped in an `AccessMiddleware`, in addition to any that it has.
         host: The address to listen on.
         port: The port; 0 selects a free one.
         access: Who may use the server.

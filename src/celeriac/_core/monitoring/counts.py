@@ -296,7 +296,6 @@ class QueueCounter:
         if fronts is None:
             return None
 
-        # `count` has stored this split when it computed `counts`.
         _, split = self._splits.get(queue, (-inf, _LaneSplit()))
         firsts = [_OpenLane(1, view) for view in fronts if _is_open(view.message.lane, split)]
         firsts += split.open_lanes.values()

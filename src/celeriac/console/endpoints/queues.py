@@ -1,9 +1,4 @@
-"""Queues and the tasks that wait in them.
-
-`query` and `action` make a function the GET or POST endpoint at ``/api/PATH``. Its arguments after `cluster` are the
-parameters of the request. An action on many tasks may take several requests, each of which changes one page of them. Its
-parameter `page` then says where to continue, and whether only to count the tasks.
-"""
+"""Queues and the tasks that wait in them."""
 
 from __future__ import annotations
 

@@ -222,7 +222,7 @@ class _Announcer:
         If there is no stored record, this writes a new one. Its `last_id` determines the id of the first announcement,
         which is then the same whichever process sends it.
         """
-        with suppress(CeleriacError):  # `hold` reports it
+        with suppress(CeleriacError):  # `take_lease` reports it
             store = self._state.open(_NEEDED_BY)
             (old,) = store.get_many([self._record_key])
             with suppress(msgspec.MsgspecError):  # absent or overwritten

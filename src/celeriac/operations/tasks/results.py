@@ -75,8 +75,7 @@ class ResultOperations:
         results = self._connections.results()
         try:
             record = results.read(task_id)
-            # The id may be that of a saved group. An *addressed* backend only sends results to callers, and has no
-            # groups.
+            # The id may be that of a saved group. An addressed backend only sends results to callers, and has no groups.
             if record is None and not results.backend().facts.addressed:
                 saved = results.read(SAVED_GROUP + task_id)
                 if saved is not None:

@@ -1,8 +1,4 @@
-"""The values of a timeline. Times are POSIX seconds, by the clock of the worker that has recorded them.
-
-A timeline covers all runs of a task and, if it is durable, the tasks that it has called. A durable task has a row for
-each durable call, such as a step, a sleep or a `durable.call`.
-"""
+"""The values of a timeline. Times are POSIX seconds, by the clock of the worker that has recorded them."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The timeline of a task: `app.operations.timelines`.
-
-A timeline has a row for each run of an ordinary task. For a durable task, it has a row for each step in its journal. If
-such a step is a call, its row also has the members of that call.
-"""
+"""The timeline of a task: `app.operations.timelines`."""
 
 from __future__ import annotations
 
@@ -102,8 +98,7 @@ class TimelineOperations:
             calls = self._members_of(task, journal, own_rows, members_max)
             hidden_names = {step.name for step in journal.calls if step.is_hidden}
             own_rows = [self._with_details(row, task, calls, hidden_names) for row in own_rows]
-            if journal.current_message is not None:
-                # The journal has an owner once the task has begun to run.
+            if journal.current_message is not None:  # the task has begun to run
                 own_rows.insert(0, rows.workflow_row(task, marks, started_at, ended_at))
 
         failed_steps = self._failed_steps(task)
@@ -308,8 +303,8 @@ def _as_member(task: TaskDetails, letter: DeadTask | None, ended_at: float | Non
 def _has_ended_run(task: TaskDetails) -> bool:
     """Return whether a run of the task has certainly ended, so that a complete history would have it."""
     if task.journal is not None:
-        # The owner identifies the message that has run the task last. It is None before the first run, and "" for the
-        # sender's message. Any other message was sent by an earlier run, so that the task could go on.
+        # `current_message` is None before the first run, and "" for the sender's message. Any other message was sent by
+        # an earlier run, so that the task could go on.
         return (
             task.journal.current_message not in {None, ""}
             or task.journal.wait is not None

@@ -6,8 +6,6 @@ key. This module translates between the two. Where the value of a key is hidden,
 The tasks with one key can be in several lanes. They are sent to a *fair* lane (`fair_by`) or an ordered lane
 (`ordered_by`). Tasks that wait for a limit or for the end of a pause are in a *limit lane*, and each fair lane gets a
 limit lane of its own. `celeriac._core.limits.lanes` has examples of the names.
-
-A message of `map`, `starmap` or `chunks` calls another task for each of its items, so a search looks at those calls.
 """
 
 from __future__ import annotations

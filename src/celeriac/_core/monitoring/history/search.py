@@ -1,8 +1,4 @@
-"""Reading of the task history: `app.history`.
-
-The runs of one segment have ended within `SEGMENT_SPAN_S` of each other. Each segment is listed under several terms,
-such as the one for its task name, and each term lists its segments by the time of their last run (`layout.py`).
-"""
+"""Reading of the task history: `app.history`. `layout.py` describes the segments, and the terms that list them."""
 
 from __future__ import annotations
 

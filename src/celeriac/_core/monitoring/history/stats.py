@@ -21,7 +21,6 @@ from celeriac._core.monitoring.stats import SummaryTable
 INTERVALS_KEPT = {60: 60, 3600: 24, 6 * 3600: 28}
 """By the seconds of an interval, how many are kept."""
 _DISCARDED_SUFFIX = ":discarded"
-"""Discarded calls have a key of their own in each interval."""
 _ATTEMPTS_MAX = 10
 _WRITE_IDS_MAX = 32
 _WRITE_ID_BYTES = 6
