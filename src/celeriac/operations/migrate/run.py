@@ -143,6 +143,7 @@ class StoreMove:
             yield contents.key_kind(old, new, are_blobs=False, is_in_use=self.is_complete)
             yield contents.sorted_kind(old, new)
 
+        # The first of the `backends` is the result store. The blobs are in the last, which may be the same.
         yield contents.key_kind(source.backends[-1], destination.backends[-1], are_blobs=True, is_in_use=False)
         yield from contents.result_kinds(source.backends[0], destination.backends[0], self._app.conf)
 

@@ -280,8 +280,7 @@ class KnownPositions:
         if len(self._positions) >= _KNOWN_MAX:
             self._positions.clear()
 
-        is_header_task = request.chord is not None and head.id < (head.group or "")
-        if head.group and is_header_task:
+        if head.group and request.chord is not None and head.id < head.group:  # a header task
             self._positions[head.group] = position
         elif request.chain and not position.group_ids and in_same_block(head.id, position.end_id):
             self._positions[block_of(head.id)] = WorkflowPosition(position.end_id, position.end_name)
