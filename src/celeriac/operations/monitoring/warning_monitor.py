@@ -208,7 +208,7 @@ class _Announcer:
             if not self.take_lease(extra_s=_SEND_S):
                 return
 
-            announcement = self._announcement(change, self._record)
+            announcement = self._announcement(change)
             is_sent = self._send(announcement)
             if is_sent:
                 self._record.add(announcement)
@@ -222,7 +222,7 @@ class _Announcer:
         If there is no stored record, this writes a new one. Its `last_id` determines the id of the first announcement,
         which is then the same whichever process sends it.
         """
-        with suppress(CeleriacError):  # `hold` reports it
+        with suppress(CeleriacError):  # `take_lease` reports it
             store = self._state.open(_NEEDED_BY)
             (old,) = store.get_many([self._record_key])
             with suppress(msgspec.MsgspecError):  # absent or overwritten
@@ -234,10 +234,10 @@ class _Announcer:
             if new == old or store.compare_and_set(self._record_key, old, new, _RECORD_KEEP_S):
                 self._unrecorded.clear()
 
-    def _announcement(self, change: _Change, record: _Record) -> Announcement:
+    def _announcement(self, change: _Change) -> Announcement:
         names = sorted(change.names - {_WHOLE})
         return Announcement(
-            id=_digest(record.last_id, change.status, change.kind, *names),
+            id=_digest(self._record.last_id, change.status, change.kind, *names),
             status=change.status,
             kind=change.kind,
             names=names,

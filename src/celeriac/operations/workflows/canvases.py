@@ -16,7 +16,7 @@ from contextlib import suppress
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured, NotFound
+from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac._core.model.marks.internal_tasks import UNLISTED_TASKS
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, RECEIVED, REVOKED, SUCCESS
@@ -29,11 +29,9 @@ from celeriac._core.monitoring.history.workflows import (
     WorkflowRecord,
     WorkflowState,
 )
-from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import canvas_position_of, head_of
-from celeriac.operations.monitoring.workers import WorkerOperations
 from celeriac.operations.state_words import RUNNING, count_states
 from celeriac.operations.task_state import cancelled_steps
 from celeriac.operations.workflows.failed_steps import FailedMessage, find_failed_messages
@@ -41,7 +39,6 @@ from celeriac.operations.workflows.graph import FailedStep, WorkflowGraph, build
 from celeriac.result.diagnosis import Reason, steps_after
 
 _UNRECORDED = "this task or an earlier one has failed, but no worker has recorded that"
-_RESULTS_PER_READ = 200
 _EARLIER_IDS_MAX = 5000
 """How many tasks before a final group are looked up among the results."""
 _DECODED_MAX = 10
@@ -72,9 +69,8 @@ class _Links(Struct, frozen=True):
 class Canvases:
     """Chains, groups and chords."""
 
-    def __init__(self, connections: Connections, workers: WorkerOperations) -> None:
+    def __init__(self, connections: Connections) -> None:
         self._connections = connections
-        self._workers = workers
 
     def newest(self, state: WorkflowState, before_at: float | None, limit: int) -> list[WorkflowRecord]:
         """Return the records that are listed under a state, and began last before a time.
@@ -96,20 +92,16 @@ class Canvases:
         except ImproperlyConfigured:  # the history is optional
             return False
 
-    def dismiss(self, workflow_id: str) -> None:
-        """Implement `WorkflowOperations.dismiss`."""
-        if not self._connections.history().workflow_index().remove(workflow_id):
-            raise NotFound("id", f"no workflow with the id {workflow_id[:100]!r} is listed")
-
     def graph(self, task_id: str, *, fold: bool = True) -> WorkflowGraph:
         """Implement `WorkflowOperations.graph`. Without `fold`, each node is one task."""
         record = self._record(task_id)
-        in_broker = self._failed_in_broker(task_id, record, is_thorough=record is None and not is_derived(task_id))
+        is_unknown = record is None and not is_derived(task_id)
+        in_broker = find_failed_messages(self._connections, task_id, record, is_thorough=is_unknown)
         seeds = [step.id for step in self._failed_steps(task_id, record, in_broker)]
         if record is not None:
             seeds.append(record.last_id)
         uncommitted = [each.step for each in in_broker.values() if not each.step.can_retry]
-        graph = build_graph(self._connections, self._workers, task_id, seeds=seeds, uncommitted=uncommitted, fold=fold)
+        graph = build_graph(self._connections, task_id, seeds=seeds, uncommitted=uncommitted, fold=fold)
 
         if record is None or record.end_id != task_id:
             return graph
@@ -158,7 +150,7 @@ class Canvases:
     def _explain_by_step(
         self, task_id: str, reason: Reason, step: FailedStep, name: str | None, *, is_group: bool
     ) -> Explanation:
-        letter = self._connections.letters([step.id]).get(step.id)
+        letter = self._connections.letter(step.id)
         is_group = is_group or (letter is not None and head_of(letter.message).group == task_id)
         is_cancelled = letter is not None and bool(cancelled_steps(self._connections, [letter.message]))
 
@@ -193,10 +185,6 @@ class Canvases:
         )
         return Reason("not_found", text)
 
-    def _results(self, ids: Sequence[str]) -> Iterator[Record | None]:
-        for some in batched(ids, _RESULTS_PER_READ):
-            yield from self._connections.records(some)
-
     def _failed_before(
         self, task_id: str, record: WorkflowRecord | None, *, is_unknown: bool
     ) -> tuple[FailedStep | None, str | None]:
@@ -205,7 +193,7 @@ class Canvases:
         If nothing else is known of the id, more of the kept failures are searched.
         """
         follows_all = record is not None and self._follows_all_steps(task_id, record)
-        in_broker = self._failed_in_broker(task_id, record, is_thorough=is_unknown)
+        in_broker = find_failed_messages(self._connections, task_id, record, is_thorough=is_unknown)
         steps = [step for step in self._failed_steps(task_id, record, in_broker) if step.id != task_id]
         for step, links in self._with_links(steps[:_DECODED_MAX], in_broker):
             name = next((later.name for later in links.later_steps if later.id == task_id), None)
@@ -240,14 +228,8 @@ class Canvases:
             if found is not None:
                 app = self._connections.app
                 position = canvas_position_of(app, found.message)
-                yield (
-                    step,
-                    _Links(
-                        steps_after(app, found.message),
-                        head_of(found.message).group,
-                        None if position is None else position.end_id,
-                    ),
-                )
+                end_id = None if position is None else position.end_id
+                yield step, _Links(steps_after(app, found.message), head_of(found.message).group, end_id)
             elif step.id in runs:
                 yield step, _Links(runs[step.id].steps, runs[step.id].group_id)
             else:
@@ -262,12 +244,6 @@ class Canvases:
             self._catch_up([record])
         return record
 
-    def _failed_in_broker(
-        self, task_id: str, record: WorkflowRecord | None, *, is_thorough: bool = False
-    ) -> Mapping[str, FailedMessage]:
-        end_id = "" if record is None else record.end_id
-        return find_failed_messages(self._connections, task_id, end_id, is_thorough=is_thorough)
-
     def _failed_steps(
         self, task_id: str, record: WorkflowRecord | None, in_broker: Mapping[str, FailedMessage]
     ) -> Sequence[FailedStep]:
@@ -279,7 +255,7 @@ class Canvases:
         record = record or self._record_of_later_step(task_id)
         if record is not None:
             stopped = (event for event in record.steps.values() if event.state in PROPAGATE_STATES)
-            steps |= {event.id: _step(event, can_retry=False) for event in stopped if not event.is_concluded}
+            steps |= {event.id: _step(event) for event in stopped if not event.is_concluded}
         return sorted(steps.values(), key=lambda step: step.failed_at)
 
     def _record_of_later_step(self, task_id: str) -> WorkflowRecord | None:
@@ -351,7 +327,7 @@ class Canvases:
             return False
         return all(
             result is not None and result.state in {SUCCESS, REVOKED} and not self._has_expired(result)
-            for result in self._results(ids)
+            for result in self._connections.many_records(ids)
         )
 
 
@@ -403,9 +379,9 @@ def _shown(name: str) -> str:
     return "" if name in UNLISTED_TASKS else name
 
 
-def _step(event: StepEvent, *, can_retry: bool) -> FailedStep:
+def _step(event: StepEvent) -> FailedStep:
     return FailedStep(
-        id=event.id, name=event.name, state=event.state, error=event.error, failed_at=event.at, can_retry=can_retry
+        id=event.id, name=event.name, state=event.state, error=event.error, failed_at=event.at, can_retry=False
     )
 
 

@@ -34,10 +34,9 @@ _BATCH_SIZE = 200
 class OpenDurableTasks:
     """One reading of the source."""
 
-    def __init__(self, connections: Connections, workers: WorkerOperations, query: WorkflowQuery) -> None:
+    def __init__(self, connections: Connections, query: WorkflowQuery) -> None:
         self._connections = connections
         self._app = connections.app
-        self._workers = workers
         self._query = query
         self._now = self._app._celeriac.times.wall()
         self._callers = Callers(self._app)
@@ -50,7 +49,7 @@ class OpenDurableTasks:
         for journals in self._batches(_key_in(position)):
             begun = [stored for stored in journals.values() if stored is not None]
             self._callers.read([*filter(None, (caller_id_of(stored.journal) for stored in begun))])
-            letters = self._connections.letters([stored.task_id for stored in begun]) if begun else {}
+            letters = self._connections.letters([stored.task_id for stored in begun])
 
             for key, stored in journals.items():
                 candidate = Candidate(SOURCE, key.hex(), started_at_of(key))
@@ -86,7 +85,7 @@ class OpenDurableTasks:
 
     @cached_property
     def _active(self) -> Mapping[str, ActiveTask]:
-        return {task.id: task for task in self._workers.running()}
+        return {task.id: task for task in WorkerOperations(self._connections).running()}
 
     def _running(self) -> Mapping[bytes, StoredJournal]:
         """Return the journals of the tasks that workers are running, by the keys that they would have in the index."""

@@ -16,7 +16,7 @@ from operator import attrgetter
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured, InvalidArgument
+from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured, InvalidArgument, NotFound
 from celeriac._core.model.ports.broker import why_no_failures
 from celeriac._core.monitoring.search import Match
 from celeriac._features.durable.journals.index import scan_index
@@ -25,7 +25,6 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.failed.actions import RetryLetters
 from celeriac.operations.failed.uncommitted import await_commits
 from celeriac.operations.messages import listing_limit
-from celeriac.operations.monitoring.workers import WorkerOperations
 from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.workflows import durable_tasks, kept_failures, recorded
 from celeriac.operations.workflows.actions import CancelIds, OnMatchingWorkflows
@@ -121,13 +120,10 @@ class _PageReader:
 class WorkflowOperations:
     """Durable tasks with what they have called, and chains, groups and chords."""
 
-    def __init__(
-        self, connections: Connections, canvases: Canvases, tasks: TaskOperations, workers: WorkerOperations
-    ) -> None:
+    def __init__(self, connections: Connections, canvases: Canvases, tasks: TaskOperations) -> None:
         self._connections = connections
         self._canvases = canvases
         self._tasks = tasks
-        self._workers = workers
 
     def list(
         self, selection: WorkflowFilter = OPEN_AND_FAILED, *, limit: int | None = 50, cursor: str | None = None
@@ -193,7 +189,7 @@ class WorkflowOperations:
             if reason := self._why_no_index():
                 notes.append(f"Open durable tasks are not listed: {reason}.")
             else:
-                source = durable_tasks.OpenDurableTasks(connections, self._workers, query)
+                source = durable_tasks.OpenDurableTasks(connections, query)
                 open_part[durable_tasks.SOURCE] = source.candidates
             if has_history and wanted.state != "suspended" and wanted.awaits is None:
                 open_part["open"] = partial(history.canvases, "open")
@@ -260,7 +256,8 @@ class WorkflowOperations:
         Raises:
             NotFound: The task history has no canvas with this id.
         """
-        self._canvases.dismiss(workflow_id)
+        if not self._connections.history().workflow_index().remove(workflow_id):
+            raise NotFound("id", f"no workflow with the id {workflow_id[:100]!r} is listed")
 
     def graph(self, task_id: str) -> WorkflowGraph:
         """Return the canvas of a task or a group: its name, its failed steps, and the 200 nodes nearest to it.
