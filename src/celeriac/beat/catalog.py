@@ -36,6 +36,7 @@ from celeriac.beat.store import (
     decode_fields,
     effective_fields,
     encode_fields,
+    entry_name_of,
     fingerprint_of,
     run_key,
 )
@@ -229,8 +230,8 @@ class Schedules:
         self._store.entries.update([name], lambda _name, _row: None)
         self._store.announce_change()
 
-        # `read` also returns the records of other entries. The key of a record begins with its entry's name and "\n".
-        keys = [key for key in self._store.runs.read([name]) if key.partition("\n")[0] == name]
+        # `read` also returns the records of other entries.
+        keys = [key for key in self._store.runs.read([name]) if entry_name_of(key) == name]
         self._store.runs.update(keys, lambda _key, _row: None)
 
     def trigger(self, name: str) -> AsyncResult[Any]:

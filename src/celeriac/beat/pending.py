@@ -16,7 +16,7 @@ from typing import Generic, TypeVar
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.ports import AtomicKvStore, PendingChange, PendingChanges
-from celeriac.beat.store import BucketTable, ScheduleStore
+from celeriac.beat.store import BucketTable, ScheduleStore, entry_name_of
 
 _Row = TypeVar("_Row")
 
@@ -94,7 +94,7 @@ class _TransactionalTable(BucketTable[_Row]):
             earlier_changes = earlier_updates[name].changes if name in earlier_updates else ()
             row = change(name, rows.get(name))
             update = _RowUpdate(self._app, self._stored, name, (*earlier_changes, change), row)
-            entry_name = name.partition("\n")[0]  # a row in the table of runs has a name like "nightly\nshop.report"
+            entry_name = entry_name_of(name)
             # `update` includes the earlier changes of this row. The equal `key` keeps those from being made twice.
             pending.add(PendingChange(f"the change of the periodic task {entry_name!r}", update, key=(self, name)))
 

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from celeriac.beat.store import PAUSED, EntryOrigin, ScheduleStore, decode_fields, fingerprint_of
+from celeriac.beat.store import PAUSED, EntryOrigin, ScheduleStore, decode_fields, entry_name_of, fingerprint_of
 from celeriac.schedules.entries import make_entry
 
 log = logging.getLogger("celeriac.beat")
@@ -24,7 +24,7 @@ def record_origin(store: ScheduleStore, declared: Mapping[str, Any], name: str) 
     fingerprints = _fingerprints(store, declared)
     own = fingerprints.get(name)
     siblings = frozenset(other for other, fingerprint in fingerprints.items() if fingerprint == own)
-    origin = EntryOrigin(store.app.main or "", own, siblings)
+    origin = EntryOrigin(store.app_name, own, siblings)
     store.origins.update([name], lambda _name, _row: origin)
 
 
@@ -45,7 +45,7 @@ def inherited_pauses(store: ScheduleStore, declared: Mapping[str, Any]) -> dict[
 
     # An entry with a stored change or a record of runs is not new.
     changed = store.entries.read(candidates)
-    scheduled = {key.partition("\n")[0] for key in store.runs.read(candidates)}
+    scheduled = {entry_name_of(key) for key in store.runs.read(candidates)}
     return {name: earlier for name, earlier in candidates.items() if name not in changed and name not in scheduled}
 
 
@@ -71,7 +71,7 @@ def _gone(store: ScheduleStore, declared: Mapping[str, Any]) -> dict[str, tuple[
     """Return the origin and the changed fields of each changed entry that has left this app's code."""
     gone = {}
     for name, origin in store.origins.read().items():
-        if origin.declared_by == (store.app.main or "") and name not in declared:
+        if origin.declared_by == store.app_name and name not in declared:
             row, _ = store.verify(name, store.entries.read([name]).get(name))
             gone[name] = origin, decode_fields(row) if row is not None and row.is_override else {}
     return gone

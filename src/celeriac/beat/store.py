@@ -113,9 +113,14 @@ def run_key(entry: PeriodicEntry) -> str:
     return f"{entry.name}\n{entry.task}"
 
 
+def entry_name_of(row_name: str) -> str:
+    """Return the name of the entry that a row belongs to. In the table of runs, that is the start of a `run_key`."""
+    return row_name.partition("\n")[0]
+
+
 def bucket_of(name: str) -> int:
     """Return the number of the key that holds a row. Only the entry's name counts, not the task in a `run_key`."""
-    return crc32(name.partition("\n")[0].encode("utf-8", "surrogatepass")) % BUCKETS
+    return crc32(entry_name_of(name).encode("utf-8", "surrogatepass")) % BUCKETS
 
 
 class BucketTable(Generic[_Row]):
@@ -217,6 +222,11 @@ class ScheduleStore:
         self.runs = self.make_table(self.key("runs:"), RunRecord)
         self.origins = self.make_table(self.key("origins:"), EntryOrigin)
 
+    @property
+    def app_name(self) -> str:
+        """The name by which the store knows this app."""
+        return self.app.main or ""
+
     def make_table(self, prefix: str, row: type[_Row]) -> BucketTable[_Row]:
         """Return the table whose keys begin with `prefix`."""
         return BucketTable(self.kv, prefix, row)
@@ -234,7 +244,7 @@ class ScheduleStore:
 
         `stored` is the entry's row in the table of entries, or None if it has no row.
         """
-        return (self.app.main or "") if stored is None or stored.is_override else None
+        return self.app_name if stored is None or stored.is_override else None
 
     def app_of_runs(self, stored: StoredEntry | None) -> str | None:
         """Return this app's name if it keeps its own record of an entry's runs, or None if all apps share one record.
@@ -262,12 +272,12 @@ class ScheduleStore:
 
         They are those of this app, unless `app_name` is given.
         """
-        name = (self.app.main or "") if app_name is None else app_name
+        name = self.app_name if app_name is None else app_name
         return self.key(f"schedulers:{name}"), self.key(f"stopped:{name}")
 
     def note_scheduler_start(self) -> None:
         """Record this app as the `last_scheduler`."""
-        self.kv().set(self.key("last-scheduler"), (self.app.main or "").encode(), None)
+        self.kv().set(self.key("last-scheduler"), self.app_name.encode(), None)
 
     def last_scheduler(self) -> str:
         """Return the name of the app that was the last to start a scheduler."""

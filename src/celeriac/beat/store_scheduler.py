@@ -65,6 +65,7 @@ from celeriac.beat.store import (
     bucket_of,
     cursor_of,
     effective_fields,
+    entry_name_of,
     fingerprint_of,
 )
 from celeriac.beat.ticks import DueRun, overlap_key, tick_id, tick_options
@@ -348,8 +349,8 @@ class StoreScheduler(Scheduler):
         }
         known.update(*self._stored.values())
         records = self.store.runs.read().items()
-        ours = (key for key, record in records if record.declared_by == (self.app.main or ""))
-        self.store.runs.update([key for key in ours if key.partition("\n")[0] not in known], lambda _key, _row: None)
+        ours = (key for key, record in records if record.declared_by == self.store.app_name)
+        self.store.runs.update([key for key in ours if entry_name_of(key) not in known], lambda _key, _row: None)
         self._has_pruned = True
 
     def _expire(self, now: float) -> None:
