@@ -14,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
+from msgspec import Struct
+
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.ports import AtomicKvStore, PendingChange, PendingChanges
 from celeriac.beat.store import BucketTable, ScheduleStore, entry_name_of
@@ -21,33 +23,20 @@ from celeriac.beat.store import BucketTable, ScheduleStore, entry_name_of
 _Row = TypeVar("_Row")
 
 
-class _RowUpdate(Generic[_Row]):
-    """All that a transaction does to one row. It is written at once, so a scheduler never sees a state in between.
+class _RowUpdate(Struct, Generic[_Row], eq=False):
+    """All that a transaction does to one row. It is written at once, so a scheduler never sees a state in between."""
 
-    Args:
-        app: The app.
-        table: The stored table.
-        name: The name of the row.
-        changes: The functions that were given to `BucketTable.update`, in order.
-        row: The result of those functions for the row that the caller saw, or None if they remove the row.
-    """
-
-    def __init__(
-        self,
-        app: AppLike,
-        table: BucketTable[_Row],
-        name: str,
-        changes: tuple[Callable[[str, _Row | None], _Row | None], ...],
-        row: _Row | None,
-    ) -> None:
-        self._app = app
-        self.table = table
-        self.name = name
-        self.changes = changes
-        self.row = row
+    app: AppLike
+    table: BucketTable[_Row]
+    """The stored table."""
+    name: str
+    changes: tuple[Callable[[str, _Row | None], _Row | None], ...]
+    """The functions that were given to `BucketTable.update`, in order."""
+    row: _Row | None
+    """The result of those functions for the row that the caller saw, or None if they remove the row."""
 
     def __call__(self) -> None:
-        self._app._celeriac.producer.await_committed_changes()  # on SQLite, the transaction itself could not wait
+        self.app._celeriac.producer.await_committed_changes()  # on SQLite, the transaction itself could not wait
         self.table.update([self.name], self._change)
 
     def _change(self, name: str, row: _Row | None) -> _Row | None:
