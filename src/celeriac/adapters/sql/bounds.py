@@ -1,19 +1,34 @@
-"""Bounds for the recurring scans of ``celeriac_message`` while PostgreSQL keeps deleted rows for an old snapshot.
+"""Keeping claims fast while PostgreSQL cannot remove the rows of finished messages.
 
-A snapshot is the view of the database that a query or transaction has. As long as an old one exists, for example that
-of a backup, PostgreSQL cannot remove the rows that were deleted since it was taken. Every message that was handled
-since then stays in the indexes, ahead of the live rows, and each claim would have to read past all of them.
+A claim reads ``celeriac_message`` from the start of an index, and an acknowledgement deletes the row. PostgreSQL keeps
+a deleted row for as long as an earlier snapshot exists, which is the view of the database that a query or transaction
+has. While a backup runs for an hour, all messages that are handled in that hour therefore stay in the indexes, ahead of
+the live rows, and each claim would have to read past all of them.
 
-So a consumer checks for old snapshots now and then. While there is one, the consumer also makes a *survey of live rows*
-twice a second, which finds the ranges of ids and of due times in which the live rows are. These ranges are the
-*bounds*, and the consumer's other statements read only within them. A survey itself reads only where the previous one
-found rows, and where rows can have appeared since:
+So a consumer checks for old snapshots now and then. While there is one, it makes a *survey of live rows* twice a
+second. The survey's results are the *bounds*, within which the consumer's other statements read. If the ids up to
+90,000 are deleted, for example, a claim begins after them. At all other times there are no bounds, because a message
+outside them has to wait for the next survey (ADR 28).
 
-- A new row has a larger id than any that had been issued when its transaction first wrote to the table.
-- A row that changes its state gets a ``due_at`` that is not earlier than that moment.
+| Messages | Their bounds | Used by |
+|---|---|---|
+| Ready | Ranges of ids, for each queue and precedence (`ScanBounds.spans_of`). | Claims |
+| Delayed | A time before which none is due (`ScanBounds.due_from`). | Promotions |
+| Claimed | The ids of those whose first lease period has ended (`ScanBounds.is_claimed`). | Renewals and sweeps |
+| Ready in a lane | None. | |
 
-The table's locks tell which transactions have written to it and not yet ended. These are called the *writers*. Their
-rows are not visible yet, so a later survey has to look for them.
+A survey must not read past the deleted rows either. It reads where the previous survey has found rows, and where rows
+can have appeared since:
+
+| The message | How the survey finds it |
+|---|---|
+| Was published since. | Its id is larger than the last one that had been issued then. |
+| Has changed its state since, as by a requeue. | The change has set ``due_at`` to its own time or a later one. |
+| Was written earlier, but committed since. | In the same two ways, counted from before its transaction first wrote. |
+| Was changed by hand, or after the server's clock was set back. | By reading the whole table, each `FULL_SURVEY_EACH_S`. |
+
+For the third case, each survey notes the *writers*: the transactions that have written to the table and not yet ended.
+Their rows are not visible yet, but their locks on the table are.
 """
 
 from __future__ import annotations
@@ -46,13 +61,13 @@ _IDLE_CHECK_S = 15.0
 _CHECK_EACH_CLAIMS = 1000
 """A busy consumer checks sooner, because it leaves more rows behind."""
 FULL_SURVEY_EACH_S = 300.0
-"""A survey of the whole table finds rows that break the rules above, as after the server's clock was set back."""
 _OLD_AFTER_S = 5.0
 _OLD_AFTER_CLAIMS = 1000
 """A snapshot is old after that time, or after this process has claimed so many messages."""
 _MARGIN_S = 1.0
 """Subtracted from the time of a `_Mark`, because a writer's statement reads the clock before it locks the table."""
 _IDS_PER_SPAN = 100
+"""The most ids that a survey reads from one span. The rest of that span stays within the bounds."""
 _GAP_IDS = 256
 """Spans that are closer than this are read as one."""
 _ID_MAX = 2**63 - 1
@@ -62,6 +77,7 @@ _NO_ID = 0
 Span = tuple[int, int]
 """A range of message ids, as its first and its last id."""
 
+# The statements below are templates, whose parts in braces come from `ScanBounds._names`.
 _CHECK = """
 SELECT coalesce(pg_sequence_last_value(pg_get_serial_sequence(:table, 'id')), 0), {now},
     txid_snapshot_xmax(txid_current_snapshot()) % 4294967296, age(CAST(CAST(:xid AS text) AS xid)),
@@ -80,6 +96,7 @@ _WRITERS = """
 SELECT virtualtransaction FROM pg_locks WHERE relation = to_regclass(:table) AND mode = 'RowExclusiveLock'
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 """
+"""Returns a name for each writer."""
 _REQUEUED = f"""
 SELECT queue, precedence, min(id), max(id) FROM {{table}} WHERE state = {READY} AND due_at >= :since
 GROUP BY queue, precedence, id / {_GAP_IDS}
@@ -95,11 +112,16 @@ SELECT least(
     UNION SELECT id FROM {{table}} WHERE state + 0 = {CLAIMED} AND id = ANY(CAST(:overdue AS bigint[]))
 )
 """  # noqa: S608 - our own constants
-"""Returns the earliest due time of a delayed message, and the ids for `_Survey.overdue`."""
+"""Returns the earliest due time of a delayed message, and the ids for `_Survey.overdue`.
+
+Each comes from two searches. A delayed message is within the earlier bound, or is new: it may then have any due time,
+and is found by its id. The first lease period of a message has ended since ``since``, or it was overdue before.
+"""
 _SPANS = """
 unnest(CAST(:queues AS text[]), CAST(:levels AS integer[]), CAST(:lows AS bigint[]), CAST(:highs AS bigint[]))
     AS span(queue, precedence, low, high)
 """
+"""A table with one row for each span, made from the parameters that `_arrays` returns."""
 _IN_SPAN = f"""
 SELECT id FROM {{table}} WHERE state = {READY} AND queue = span.queue AND precedence = span.precedence
     AND {{position}} BETWEEN low AND high ORDER BY {{position}}
@@ -150,6 +172,16 @@ class _Survey(NamedTuple):
     """The claimed messages whose first lease period has ended."""
 
 
+class _Watched(NamedTuple):
+    """A transaction id that a check has noted, so that later checks can tell how long a snapshot has existed."""
+
+    xid: int | None = None
+    noted_at: float = 0.0
+    """The monotonic time of that check."""
+    claims: int = 0
+    """`ScanBounds.claims` as of the check before it."""
+
+
 class ScanBounds:
     """The bounds for one consumer. There are none on other databases, or while no snapshot is old. Thread-safe."""
 
@@ -177,14 +209,15 @@ class ScanBounds:
         self._lock = threading.Lock()
         self._survey: _Survey | None = None
         self._check_at = time.monotonic() + CHECK_EACH_S if self._db.family == POSTGRESQL else math.inf
+        """The monotonic time at which the next check is due."""
         self._check_at_claims = math.inf
+        """The value of `claims` at which it is due before that time."""
         self._full_at = math.inf
         """The monotonic time of the last survey of the whole table."""
         self._mark = _Mark()
         """The mark of the last check, whether or not that led to a survey."""
         self._claims_at_mark = self.claims
-        self._watched: tuple[int | None, float, int] = (None, 0.0, 0)
-        """A transaction id, and the time and `claims` when it was seen. The age of earlier snapshots counts from there."""
+        self._watched = _Watched()
 
     def _text(self, statement: str) -> sa.TextClause:
         return sa.text(statement.format_map(self._names))
@@ -206,7 +239,10 @@ class ScanBounds:
         return IsClaimed(_IS_LISTED_AND_CLAIMED, {"claimed_ids": [_NO_ID, *survey.overdue, *keys]})
 
     def spans_of(self, queues: Sequence[str]) -> Row | None:
-        """Return the parameters that bound a scan for the ready messages of `queues`, or None if there are no bounds."""
+        """Return the parameters that bound a scan for the ready messages of `queues`, or None if there are no bounds.
+
+        A queue that no survey has covered yet gets a span of all ids, and the next survey includes it.
+        """
         if not self._queues.issuperset(queues):
             self._queues = self._queues.union(queues)
         survey = self._survey
@@ -248,22 +284,28 @@ class ScanBounds:
     def _refresh(self, now: float, timeout: Timeout | None) -> None:
         """Find out whether a snapshot is old, and make or drop the survey.
 
-        The server does not say when a snapshot was taken, only how many transactions ago (`oldest_age`). So a check
-        notes the next transaction id in `_watched`, and later checks compare the `age` of that id. A snapshot that is
-        at least as many transactions old has been there since that check.
-        """
-        xid, watched_at, claims = self._watched
-        values = {"table": self._table, "xid": xid}
-        (found,) = self._db.read(fetch, self._check, values, timeout=timeout)
-        last_id, at, next_xid, age, oldest_age = found
-        mark = _Mark(last_id, at - _MARGIN_S)
+        The server does not say when a snapshot was taken, only how many transactions ago. So a check notes the next
+        transaction id in `_watched`, and later checks ask how many transactions ago that id was. A snapshot that is at
+        least as many transactions old has been there since the id was noted.
 
-        if xid is None or (oldest_age or 0) < age or age <= 0:
-            # No snapshot precedes the watched id, or nothing has been written since. A new id is watched.
+        | Such a snapshot | Action |
+        |---|---|
+        | Does not exist, or nothing has been written since. | Drop the bounds, and watch a new id. |
+        | Exists, and is not old yet. | None. |
+        | Has existed for `_OLD_AFTER_S` or `_OLD_AFTER_CLAIMS`. | Make a survey. |
+        """
+        watched = self._watched
+        values = {"table": self._table, "xid": watched.xid}
+        (found,) = self._db.read(fetch, self._check, values, timeout=timeout)
+        last_id, server_time, next_xid, watched_age, snapshot_age = found
+        mark = _Mark(last_id, server_time - _MARGIN_S)
+
+        keeps_deleted_rows = watched.xid is not None and 0 < watched_age <= (snapshot_age or 0)
+        if not keeps_deleted_rows:
             self._survey = None
-            self._watched = (next_xid, now, self._claims_at_mark)
+            self._watched = _Watched(next_xid, now, self._claims_at_mark)
             self._check_at = now + _OLD_AFTER_S
-        elif now - watched_at >= _OLD_AFTER_S or self.claims - claims >= _OLD_AFTER_CLAIMS:
+        elif now - watched.noted_at >= _OLD_AFTER_S or self.claims - watched.claims >= _OLD_AFTER_CLAIMS:
             previous = self._survey
             if previous is None or now - self._full_at >= FULL_SURVEY_EACH_S:
                 previous = _Survey()
@@ -274,40 +316,48 @@ class ScanBounds:
         self._claims_at_mark = self.claims
 
     def _next_survey(self, conn: sa.Connection, previous: _Survey, mark: _Mark) -> _Survey:
-        """Find the live rows, reading only where `previous` found some and where some can have appeared since.
-
-        Rows can have appeared since `start`. That is the previous mark or, if a writer that was open then has ended,
-        the moment before its first write. `wanted` has the ranges of ids to read, and `found` those to keep.
-        """
+        """Find the live rows, reading only where `previous` found some and where some can have appeared since."""
         # In this order: the mark, the writers, the rows. A row that is not yet visible then belongs to one of these
-        # writers, or follows the mark.
+        # writers, or follows the mark. A writer that the previous survey has not seen first wrote after its mark.
         names = conn.scalars(self._text(_WRITERS), {"table": self._table})
         writers = {name: previous.writers.get(name, previous.mark) for name in names}
-        start = min([previous.mark, *(before for name, before in previous.writers.items() if name not in writers)])
 
-        keys = [(queue, precedence) for queue in self._queues for precedence in range(LEVELS)]
-        wanted = {key: [*previous.spans.get(key, [(0, _ID_MAX)]), (start.last_id + 1, _ID_MAX)] for key in keys}
-        for queue, precedence, low, high in conn.execute(self._text(_REQUEUED), {"since": start.at}):
-            wanted.get((queue, precedence), []).append((low, high))
-        # All ids that were issued since the previous check stay within the bounds, whether or not they have a visible
-        # row. A message that a short transaction commits can then be claimed without waiting for the next survey.
-        found = {key: [(self._mark.last_id + 1, _ID_MAX)] for key in keys}
-        spans = _arrays({key: _merged(each) for key, each in wanted.items()})
-        for queue, precedence, high, ids in conn.execute(self._text(_SURVEY), spans):
-            found[queue, precedence] += [(key, key) for key in ids]
-            if len(ids) == _IDS_PER_SPAN:  # the list was cut off, so the rest of the span is kept unread
-                found[queue, precedence].append((ids[-1], high))
+        # Rows can have appeared since the previous mark or, if a writer has ended, since before its first write.
+        of_ended_writers = [before for name, before in previous.writers.items() if name not in writers]
+        start = min([previous.mark, *of_ended_writers])
+        spans = self._ready_spans(conn, previous, start)
 
         values = {
             "since": start.at,
             "due_from": min(previous.due_from, start.at),
             "overdue": [_NO_ID, *previous.overdue],
+            "low": start.last_id + 1,
+            "high": mark.last_id,
         }
-        due_at, overdue = conn.execute(
-            self._text(_DUE), values | {"low": start.last_id + 1, "high": mark.last_id}
-        ).one()
+        due_at, overdue = conn.execute(self._text(_DUE), values).one()
         due_from = mark.at if due_at is None else min(mark.at, due_at)
-        return _Survey(mark, writers, {key: _merged(each) for key, each in found.items()}, due_from, overdue)
+        return _Survey(mark, writers, spans, due_from, overdue)
+
+    def _ready_spans(self, conn: sa.Connection, previous: _Survey, start: _Mark) -> dict[tuple[str, int], list[Span]]:
+        """Return the next `_Survey.spans`, given the moment since which rows can have appeared."""
+        keys = [(queue, precedence) for queue in self._queues for precedence in range(LEVELS)]
+
+        # Ready messages can be in the earlier spans, among the new ids, and where messages have become ready again.
+        to_read = {key: [*previous.spans.get(key, [(0, _ID_MAX)]), (start.last_id + 1, _ID_MAX)] for key in keys}
+        for queue, precedence, low, high in conn.execute(self._text(_REQUEUED), {"since": start.at}):
+            to_read.get((queue, precedence), []).append((low, high))
+
+        # All ids that were issued since the previous check stay within the bounds, whether or not they have a visible
+        # row. A message that a short transaction commits can then be claimed without waiting for the next survey.
+        to_keep = {key: [(self._mark.last_id + 1, _ID_MAX)] for key in keys}
+
+        # Of the other ids, only those of ready messages stay.
+        spans = _arrays({key: _merged(each) for key, each in to_read.items()})
+        for queue, precedence, high, ids in conn.execute(self._text(_SURVEY), spans):
+            to_keep[queue, precedence] += [(key, key) for key in ids]
+            if len(ids) == _IDS_PER_SPAN:  # the list was cut off, so the rest of the span is kept unread
+                to_keep[queue, precedence].append((ids[-1], high))
+        return {key: _merged(each) for key, each in to_keep.items()}
 
 
 _instances = after_fork_each(ScanBounds._reset)  # noqa: SLF001 - our own class
@@ -327,5 +377,6 @@ def _merged(spans: Iterable[Span]) -> list[Span]:
 
 
 def _arrays(spans: Mapping[tuple[str, int], Sequence[Span]]) -> Row:
+    """Return the parameters of `_SPANS`: ``{"queues": ["mail"], "levels": [4], "lows": [700], "highs": [950]}``."""
     rows = [(*key, *span) for key, each in spans.items() for span in each]
     return {name: [row[at] for row in rows] for at, name in enumerate(("queues", "levels", "lows", "highs"))}
