@@ -1,15 +1,34 @@
 """The arithmetic of cluster-wide limits: what a bucket allows, and how its record changes.
 
-A start needs a token of each rate, and room under each concurrency limit. Tokens are granted only when they are nearly
-due, so that a task which waits for one limit holds nothing of another. Nodes that are refused queue up in the bucket's
-record as *waiters*, because otherwise the node that is nearest to the store would always win. All times are POSIX
-seconds.
+A limit such as "10 starts a second, 5 at a time" has to hold for all workers together, and no process coordinates them.
+So a node that wants to start a job reads the `BucketRecord` of each of the job's limits, works out what they allow, and
+writes the changed records back (`table.py`). This module is the step in the middle, and `decide` is the place to start
+reading. The functions do no I/O, and those that change a record return a new one. All times are POSIX seconds.
 
-A start with a cost takes that many tokens. It waits only for the first of them, so a large call cannot starve.
+A start needs all of the following from each of its buckets:
 
-A cooldown closes a bucket for a time, as a task requests when a provider answers with ``Retry-After``.
+| The bucket has | A start needs | After the start |
+|---|---|---|
+| A rate | The next token, at ``last_at + cost * interval_s``. | `last_at` is the time of its token, and `cost` its own. |
+| A concurrency limit | Fewer permits in `running` than the limit. | Its node has one more, until the run ends. |
+| A cooldown | The time `cooldown_until`. | |
 
-The functions do no I/O. Each takes the stored `BucketRecord`, and those that change it return a new record.
+At 10 starts a second, a start with a cost of 30 thus puts the next token 3 seconds later. The start itself waits only
+for the first of its 30 tokens, so a large call cannot starve. Tokens are granted only when they are nearly due, so that
+a task which waits for one limit holds nothing of another.
+
+A node that is refused asks again later (`retry_at`). If that were all, the node that is nearest to the store would
+always win. So refused nodes queue up in the record as *waiters*, and the bucket keeps a token and a permit for each
+waiter that is ahead of the one who asks. What is kept stays unused until that waiter asks again, so not every refusal
+leads to a position in the queue:
+
+| The node is refused | It queues up | Reason |
+|---|---|---|
+| By several buckets. | No | Its position in one would hold up others while it waits for the second. |
+| By one, for lack of a token or in a cooldown. | Yes | |
+| By one, for lack of a permit, for less than `_OVERDUE_S`. | No | So short a wait is not worth an unused permit. |
+| The same for longer, but its `Asker.line` had the latest start. | No | The permit would only pass between jobs of one line. |
+| The same for longer, and another line had the latest start. | Yes | |
 """
 
 from __future__ import annotations
@@ -80,8 +99,9 @@ class BucketRecord(Struct, frozen=True, omit_defaults=True):
     """
     waiters: tuple[Waiter, ...] = ()
     minute: int = 0
+    """The number of the minute of the latest start, which is its POSIX time divided by 60."""
     starts: int = 0
-    """The starts that were granted in the minute with the number `minute`."""
+    """The starts that were granted in that minute."""
     starts_before: int = 0
     """Those of the minute before it."""
     cost: float = 1.0
@@ -96,6 +116,10 @@ class BucketRecord(Struct, frozen=True, omit_defaults=True):
         if self.last_at is None or not interval_s:
             return self.cooldown_until or -inf
         return max(self.cooldown_until, self.last_at + self.cost * interval_s)
+
+    def starts_in(self, minute: int) -> int:
+        """Return the starts in the minute with this number, or 0 unless it is one of the two that are recorded."""
+        return {self.minute - 1: self.starts_before, self.minute: self.starts}.get(minute, 0)
 
     @property
     def keep_s(self) -> float:
@@ -158,6 +182,7 @@ class Decision(Struct, frozen=True):
     """The outcome of a request. `records` and `refusals` have one item for each bucket."""
 
     starts: tuple[float, ...]
+    """The time of each start that is granted. It is empty after a refusal."""
     records: Sequence[BucketRecord]
     refusals: Sequence[bool]
 
@@ -185,10 +210,13 @@ def decide(
         return Decision(starts, [granted(limit, record, asker, count) for limit, record in buckets], refusals)
 
     changed = [without_waiter(record, asker) for record in records]
-    if sum(refusals) == 1:  # a position in one bucket would hold up others while the asker waits for a second one
+    if sum(refusals) == 1:
         index = refusals.index(True)
         changed[index] = with_waiter(limits[index], records[index], asker, waited_s[index])
     return Decision((), changed, refusals)
+
+
+# ---------------------------------------------------------------- what a bucket allows
 
 
 def at_interval(record: BucketRecord, interval_s: float) -> BucketRecord:
@@ -197,9 +225,11 @@ def at_interval(record: BucketRecord, interval_s: float) -> BucketRecord:
 
 
 def allowed(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
-    """Return how many starts a bucket allows now, which may be infinite."""
+    """Return how many starts a bucket allows now, which may be infinite. The waiters ahead get their share first."""
     before = waiters_before(record, asker)
-    return max(0, min(free_permits(limit, record) - len(before), _due_tokens(limit, record, asker, cost_of(before))))
+    by_concurrency = free_permits(limit, record) - len(before)
+    by_rate = _due_tokens(limit, record, asker, cost_of(before))
+    return max(0, min(by_concurrency, by_rate))
 
 
 def free_permits(limit: SharedLimit, record: BucketRecord) -> float:
@@ -217,7 +247,7 @@ def spare_permits(limit: SharedLimit, record: BucketRecord, now: float) -> float
 
 
 def first_token_at(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
-    """Return the time of the next token of the rate."""
+    """Return the time of the next token. One that is over `Asker.catch_up_s` late is due now: none are saved up."""
     due_at = record.next_token_at(limit.interval_s)
     return due_at if due_at >= asker.now - asker.catch_up_s else asker.now
 
@@ -226,16 +256,50 @@ def _due_tokens(limit: SharedLimit, record: BucketRecord, asker: Asker, cost_bef
     """Return how many of the asker's starts have a token of the rate within `Asker.ahead_s`.
 
     The waiters ahead of the asker take the first `cost_before` tokens. The result may be infinite.
+
+    At 10 starts a second, 0.25 seconds have room for 2.5 tokens after the first. Starts with a cost of 1 begin at the
+    tokens 0, 1 and 2, so three are due. Those with a cost of 2 begin at 0 and 2, so two are due.
     """
     due_s = asker.now + asker.ahead_s - first_token_at(limit, record, asker)
     if not limit.interval_s:
-        return inf if due_s >= 0 else 0
+        return inf if due_s >= 0 else 0  # without a rate, only a cooldown can close the bucket
+
     # `tokens` is the number of intervals from the asker's first token to the end of that time, and is negative if that
     # token comes later. A start is due if the costs of the asker's earlier starts fit into it.
     tokens = max(-1.0, due_s / limit.interval_s - cost_before)
     if limit.name not in asker.costs:
         return floor(tokens) + 1
     return sum(taken <= tokens for taken in accumulate(asker.costs[limit.name], initial=0.0))
+
+
+# ---------------------------------------------------------------- granting starts
+
+
+def granted(limit: SharedLimit, record: BucketRecord, asker: Asker, count: int) -> BucketRecord:
+    """Return the record after `count` starts that it allows."""
+    minute = floor(asker.now / _MINUTE_S)
+    if limit.concurrency_max:
+        record = with_permits(record, asker.node, record.running.get(asker.node, 0) + count)
+
+    return replace(
+        without_waiter(record, asker),
+        last_at=first_token_at(limit, record, asker) + asker.offset_s(limit, count - 1),
+        cost=asker.cost(limit, count - 1),
+        cooldown_s=0.0,
+        line=asker.line,
+        minute=minute,
+        starts=record.starts_in(minute) + count,
+        starts_before=record.starts_in(minute - 1),
+    )
+
+
+def with_permits(record: BucketRecord, node: str, count: int) -> BucketRecord:
+    """Return the record in which a node holds `count` permits."""
+    running = {**record.running, node: count}
+    return replace(record, running={name: held for name, held in running.items() if held})
+
+
+# ---------------------------------------------------------------- waiting after a refusal
 
 
 def waiters_before(record: BucketRecord, asker: Asker) -> list[Waiter]:
@@ -249,23 +313,55 @@ def waiters_before(record: BucketRecord, asker: Asker) -> list[Waiter]:
     return before
 
 
-def granted(limit: SharedLimit, record: BucketRecord, asker: Asker, count: int) -> BucketRecord:
-    """Return the record after `count` starts that it allows."""
-    minute = floor(asker.now / _MINUTE_S)
-    counts = {record.minute - 1: record.starts_before, record.minute: record.starts}
-    if limit.concurrency_max:
-        record = with_permits(record, asker.node, record.running.get(asker.node, 0) + count)
+def with_waiter(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: float) -> BucketRecord:
+    """Return the record after only this bucket has refused the asker. The module's table says who queues up."""
+    lacks_permit = free_permits(limit, record) <= len(waiters_before(record, asker))
+    if lacks_permit and (waited_s < _OVERDUE_S or record.line == asker.line):
+        return record
 
-    return replace(
-        without_waiter(record, asker),
-        last_at=first_token_at(limit, record, asker) + asker.offset_s(limit, count - 1),
-        cost=asker.cost(limit, count - 1),
-        cooldown_s=0.0,
-        line=asker.line,
-        minute=minute,
-        starts=counts.get(minute, 0) + count,
-        starts_before=counts.get(minute - 1, 0),
-    )
+    # If the asker's position already lasts beyond its next request, the record need not be written.
+    asks_at = retry_at(limit, record, asker, waited_s)
+    if any(waiter.node == asker.node and waiter.until >= asks_at + _ABSENT_S / 2 for waiter in record.waiters):
+        return record
+
+    waiter = Waiter(asker.node, until=asks_at + asker.ahead_s + _ABSENT_S, cost=asker.cost(limit))
+    return queued(record, waiter, asker.now)
+
+
+def queued(record: BucketRecord, waiter: Waiter, now: float) -> BucketRecord:
+    """Return the record with this waiter, which keeps its position if it has one and otherwise joins at the end."""
+    waiters = {other.node: other for other in record.waiters if other.until > now}
+    waiters[waiter.node] = waiter
+    return replace(record, waiters=tuple(waiters.values()))
+
+
+def without_waiter(record: BucketRecord, asker: Asker) -> BucketRecord:
+    """Return the record in which neither the asker nor an absent node waits."""
+    waiters = [waiter for waiter in record.waiters if waiter.node != asker.node and waiter.until > asker.now]
+    return replace(record, waiters=tuple(waiters))
+
+
+def due_at(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
+    """Return the time from which it is worth asking for the next token of the rate, which may be in the past."""
+    return first_token_at(limit, record, asker) - asker.ahead_s / 2
+
+
+def retry_at(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: float) -> float:
+    """Return when to ask again a bucket that allows no start.
+
+    That is when the asker's own token is near, or earlier if a waiter ahead of it may lose its position before then.
+    Nobody knows when a permit will come free, so a full bucket is polled, less often the longer the asker has waited.
+    """
+    before = waiters_before(record, asker)
+    own_token_at = due_at(limit, record, asker) + cost_of(before) * limit.interval_s
+    at = min([own_token_at, *(waiter.until for waiter in before)])
+
+    lacks_permit = free_permits(limit, record) <= len(before)
+    poll_s = min(_POLL_MAX_S, waited_s * _POLL_SHARE) if lacks_permit else 0.0
+    return max(at, asker.now + max(POLL_MIN_S, poll_s))
+
+
+# ---------------------------------------------------------------- changes by nodes, tasks and operators
 
 
 def without_token(record: BucketRecord, _now: float, token: RateToken) -> BucketRecord:
@@ -298,11 +394,9 @@ def corrected(record: BucketRecord, now: float, difference: float) -> BucketReco
 def with_cooldown(record: BucketRecord, now: float, cooldown_s: float) -> BucketRecord:
     """Return the record that allows no start for at least `cooldown_s`."""
     cooldown_s = min(cooldown_s, _KEEP_MAX_S)
-    return (
-        replace(record, cooldown_until=now + cooldown_s, cooldown_s=cooldown_s)
-        if now + cooldown_s > record.cooldown_until
-        else record
-    )
+    if now + cooldown_s > record.cooldown_until:
+        return replace(record, cooldown_until=now + cooldown_s, cooldown_s=cooldown_s)
+    return record
 
 
 def reopened(record: BucketRecord, now: float) -> BucketRecord:
@@ -313,57 +407,7 @@ def reopened(record: BucketRecord, now: float) -> BucketRecord:
     return replace(record, cost=min(1.0, record.cost), cooldown_until=0.0, cooldown_s=0.0, waiters=())
 
 
-def with_permits(record: BucketRecord, node: str, count: int) -> BucketRecord:
-    """Return the record in which a node holds `count` permits."""
-    running = {**record.running, node: count}
-    return replace(record, running={name: held for name, held in running.items() if held})
-
-
-def without_waiter(record: BucketRecord, asker: Asker) -> BucketRecord:
-    """Return the record in which neither the asker nor an absent node waits."""
-    waiters = [waiter for waiter in record.waiters if waiter.node != asker.node and waiter.until > asker.now]
-    return replace(record, waiters=tuple(waiters))
-
-
-def with_waiter(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: float) -> BucketRecord:
-    """Return the record with the asker queued up, if that is worth it. Only this bucket has refused the asker."""
-    is_full = free_permits(limit, record) <= len(waiters_before(record, asker))
-    # Queueing up for a permit keeps it unused until the asker comes back. That is not worth it after a short wait, or
-    # if the latest start went to the asker's own line, because the permit would then only pass between jobs of one
-    # line.
-    if is_full and (waited_s < _OVERDUE_S or record.line == asker.line):
-        return record
-    asks_at = retry_at(limit, record, asker, waited_s)
-    # The asker's position already lasts beyond its next request, so the record need not be written.
-    if any(waiter.node == asker.node and waiter.until >= asks_at + _ABSENT_S / 2 for waiter in record.waiters):
-        return record
-    return queued(record, Waiter(asker.node, asks_at + asker.ahead_s + _ABSENT_S, asker.cost(limit)), asker.now)
-
-
-def queued(record: BucketRecord, waiter: Waiter, now: float) -> BucketRecord:
-    """Return the record with this waiter, which keeps its position if it has one and otherwise joins at the end."""
-    waiters = {other.node: other for other in record.waiters if other.until > now}
-    waiters[waiter.node] = waiter
-    return replace(record, waiters=tuple(waiters.values()))
-
-
-def due_at(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
-    """Return the time from which it is worth asking for the next token of the rate, which may be in the past."""
-    return first_token_at(limit, record, asker) - asker.ahead_s / 2
-
-
-def retry_at(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: float) -> float:
-    """Return when to ask again a bucket that allows no start.
-
-    That is when the asker's own token is near, or earlier if a waiter ahead of it may lose its position before then.
-    Nobody knows when a permit will come free, so a full bucket is polled, less often the longer the asker has waited.
-    """
-    before = waiters_before(record, asker)
-    own_token_at = due_at(limit, record, asker) + cost_of(before) * limit.interval_s
-    at = min([own_token_at, *(waiter.until for waiter in before)])
-    is_full = free_permits(limit, record) <= len(before)
-    poll_s = min(_POLL_MAX_S, waited_s * _POLL_SHARE) if is_full else 0.0
-    return max(at, asker.now + max(POLL_MIN_S, poll_s))
+# ---------------------------------------------------------------- reports
 
 
 def is_used_up(limit: SharedLimit, record: BucketRecord, now: float) -> bool:
@@ -375,5 +419,4 @@ def is_used_up(limit: SharedLimit, record: BucketRecord, now: float) -> bool:
 def starts_in_last_minute(record: BucketRecord, now: float) -> int:
     """Estimate the starts in the 60 seconds before `now`, as if those of the previous minute were spread evenly."""
     minute, elapsed_s = divmod(now, _MINUTE_S)
-    counts = {record.minute - 1: record.starts_before, record.minute: record.starts}
-    return counts.get(int(minute), 0) + round(counts.get(int(minute) - 1, 0) * (1 - elapsed_s / _MINUTE_S))
+    return record.starts_in(int(minute)) + round(record.starts_in(int(minute) - 1) * (1 - elapsed_s / _MINUTE_S))
