@@ -23,12 +23,13 @@ from celeriac._core.runtime.batches import batched
 from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.by_key import delete_matching, delete_rows, lock_matching
 from celeriac.adapters.sql.cancellations import decode_ancestors
-from celeriac.adapters.sql.counts import IS_DUE, count_all, count_up_to
+from celeriac.adapters.sql.counts import count_all, count_up_to
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.deadlines import BULK, Timeout
-from celeriac.adapters.sql.dialects import NOW, POSTGRESQL
+from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, read_clock
 from celeriac.adapters.sql.messages import (
     IN_ANY_QUEUE,
+    IS_DUE,
     LOCKS_LANE,
     READY_AGAIN,
     decode_message,
@@ -238,7 +239,7 @@ def _pause(conn: sa.Connection, queue: str, paused: bool) -> None:
 
 def _cancel(conn: sa.Connection, ids: Sequence[str], keep_s: float) -> None:
     """Store or renew cancellations. If another transaction inserts one of them first, this one is repeated."""
-    now = conn.execute(sa.select(NOW)).scalar_one()
+    now = read_clock(conn)
     times = {"revoked_at": now, "keep_s": keep_s, "expires_at": now + float(keep_s)}
     task_id = cancellation.c.task_id
 

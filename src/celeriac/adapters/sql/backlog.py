@@ -44,6 +44,7 @@ from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.lanes import LaneClaims
 from celeriac.adapters.sql.messages import (
+    IS_DUE,
     LOCKS_LANE,
     READY_AGAIN,
     in_state,
@@ -66,7 +67,6 @@ _LATER = sa.case((in_state(DELAYED) & (m.due_at > NOW), m.due_at))
 """The due time of a message that is not due yet, and NULL for any other."""
 _ROWS = sa.select(m.state, m.precedence, m.id, m.queue, m.attempt, m.crashes, m.data, _LATER.label("later_at"))
 _IS_READY = m.state.in_((IN_LANE, READY))
-_IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
 
 
 class SqlBacklog(Backlog):
@@ -150,7 +150,7 @@ def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Po
     stored, precedence, key = start
     # The scan goes on in the cursor's state: the rest of its precedence, then the later precedences. The later states
     # follow. A delayed row that is due counts as ready.
-    first = _IS_DUE if stored == DELAYED and state == "ready" else in_state(stored)
+    first = IS_DUE if stored == DELAYED and state == "ready" else in_state(stored)
     precedence = int(min(max(precedence, 0), ORDERED_PRECEDENCE))
     ranges: list[Any] = [first & (m.precedence == precedence) & (key < POSITION), first & (m.precedence > precedence)]
     if state != "delayed":
@@ -272,7 +272,7 @@ def _sample(conn: sa.Connection, queue: str, state: WaitingState, size: int, tot
     if span <= total * _PROBES_PER_ROW_MAX:
         keys = [low + index for index in spread(span, size * span // total)]
     else:
-        where = in_state(DELAYED) & (m.due_at > NOW) if state == "delayed" else _IS_READY | _IS_DUE
+        where = in_state(DELAYED) & (m.due_at > NOW) if state == "delayed" else _IS_READY | IS_DUE
         number = sa.func.row_number().over(order_by=m.id).label("number")
         numbered = sa.select(m.id, number).where(where, m.queue == queue).subquery()
         wanted = [index + 1 for index in spread(total, size)]
@@ -285,7 +285,7 @@ def _sample(conn: sa.Connection, queue: str, state: WaitingState, size: int, tot
 
 _IN_QUEUE = sa.select(m.id).where(m.queue == sa.bindparam("source")).limit(1)
 _FIRST_IDS = sa.select(
-    _IN_QUEUE.where(_IS_DUE).order_by(m.due_at).scalar_subquery(),
+    _IN_QUEUE.where(IS_DUE).order_by(m.due_at).scalar_subquery(),
     *(
         _IN_QUEUE.where(in_state(state), m.precedence == level).order_by(POSITION).scalar_subquery()
         for state in (READY, IN_LANE)
@@ -333,7 +333,7 @@ _INTERNAL_READ_MAX = 64
 def _next_in_state(query: Query, state: int) -> Query:
     """Restrict a query to the messages of a state that can be delivered, in the order of an index."""
     if state == DELAYED:
-        return query.where(_IS_DUE).order_by(m.due_at)
+        return query.where(IS_DUE).order_by(m.due_at)
     return query.where(in_state(state)).order_by(m.precedence, POSITION)
 
 

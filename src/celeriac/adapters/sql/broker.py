@@ -70,7 +70,7 @@ from celeriac.adapters.sql.cancellations import SqlCancellationExpirer
 from celeriac.adapters.sql.database import ENGINE_OPTIONS, Database, Row, await_writable, cleanup_pause_s
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.adapters.sql.delays import LOOKUP_EACH_S
-from celeriac.adapters.sql.dialects import MYSQL, NOW, ORACLE, POSTGRESQL, STALL_S
+from celeriac.adapters.sql.dialects import MYSQL, ORACLE, POSTGRESQL, STALL_S, read_clock
 from celeriac.adapters.sql.failures import SqlFailures
 from celeriac.adapters.sql.lane_views import SqlLanes
 from celeriac.adapters.sql.listener import Listener
@@ -148,7 +148,7 @@ class SqlBroker(Broker):
         self._dead_expires_s = options.get("dead_expires_s", DEFAULT_DEAD_EXPIRES_S)
         self._clean_at = -math.inf
 
-        self._clock = ServerClock(partial(db.read, _read_clock, timeout=self._lease_timeout))
+        self._clock = ServerClock(partial(db.read, read_clock, timeout=self._lease_timeout))
         self._recovery_log = leases.RecoveryLog()
         self._cancellations = SqlCancellationExpirer()
         self._messages = Messages(db, ordered_priority(options))
@@ -591,10 +591,6 @@ class SqlBroker(Broker):
 
 
 _brokers = after_fork_each(SqlBroker.become_new_owner)
-
-
-def _read_clock(conn: sa.Connection) -> float:
-    return float(conn.execute(sa.select(NOW)).scalar_one())
 
 
 def _results_in(db: Database, backend: Mapping[str, Any] | None) -> Results | None:

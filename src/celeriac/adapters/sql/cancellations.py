@@ -22,7 +22,7 @@ from celeriac._core.runtime.batches import batched
 from celeriac.adapters.sql.by_key import delete_some
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.deadlines import Timeout
-from celeriac.adapters.sql.dialects import NOW, POSTGRESQL
+from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, read_clock
 from celeriac.adapters.sql.schema import cancellation, message
 
 _SEPARATOR = "\x1f"
@@ -108,7 +108,7 @@ def _continue_scan(conn: sa.Connection, scan: _Scan | None) -> _Scan | None:
     and renews the expired cancellations of their ancestors. After the last batch, it renews those of the messages' own
     ids, and deletes the others that had expired when the scan began.
     """
-    scan = scan or _Scan(began_at=conn.execute(sa.select(NOW)).scalar_one(), last_id=0)
+    scan = scan or _Scan(began_at=read_clock(conn), last_id=0)
     has_expired = c.expires_at < scan.began_at
 
     rows = conn.execute(sa.select(m.id, m.runs_for).where(m.id > scan.last_id).order_by(m.id).limit(_SCAN_ROWS)).all()

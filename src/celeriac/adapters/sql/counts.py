@@ -18,11 +18,9 @@ from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.backlog import make_depth
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL
 from celeriac.adapters.sql.failures import FAILED_BY_QUEUE
-from celeriac.adapters.sql.messages import IN_ANY_QUEUE, in_state, m
+from celeriac.adapters.sql.messages import IN_ANY_QUEUE, IS_DUE, in_state, m
 from celeriac.adapters.sql.schema import CLAIMED, DEAD, DELAYED, FAILED, IN_LANE, PARKED, READY, paused_queue
 
-IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
-"""Such a message counts as ready, although only a consumer changes its state."""
 _STATES = {
     IN_LANE: "in_lanes",
     READY: "ready",

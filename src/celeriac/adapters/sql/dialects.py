@@ -248,6 +248,11 @@ NOW = _Now()
 """The database's clock in POSIX seconds. Leases, delays and lifetimes use it, so that all machines agree."""
 
 
+def read_clock(conn: sa.Connection) -> float:
+    """Return the value of `NOW`."""
+    return float(conn.execute(sa.select(NOW)).scalar_one())
+
+
 class _TransactionId(FunctionElement[int]):
     type = sa.BigInteger()
     inherit_cache = True

@@ -195,6 +195,8 @@ def in_state(state: int) -> sa.ColumnElement[bool]:
     return m.state == sa.literal_column(str(state))
 
 
+IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
+"""The condition that a delayed message's time has come. It counts as ready, although only a consumer promotes it."""
 READY_AGAIN = sa.case((m.lane.is_(None), READY), else_=IN_LANE)
 """The state in which a stored message is ready."""
 IN_ANY_QUEUE = m.queue >= sa.literal_column("''")

@@ -30,7 +30,7 @@ from celeriac.adapters.sql import chords, failures, kv, schema
 from celeriac.adapters.sql.by_key import delete_matching, delete_rows
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.deadlines import BULK
-from celeriac.adapters.sql.dialects import MYSQL, NEVER, NOW, POSTGRESQL
+from celeriac.adapters.sql.dialects import MYSQL, NEVER, NOW, POSTGRESQL, read_clock
 from celeriac.adapters.sql.messages import NO_LANE, ROW_COLUMNS, decode_message, m, notifications_of, rows_of
 from celeriac.adapters.sql.results import Results
 from celeriac.adapters.sql.schema import DEAD, DELAYED, FAILED, IN_LANE, PARKED, READY, RETRY
@@ -122,7 +122,7 @@ class _SqlTransfer(Transfer):
 
     def _add_keys(self, conn: sa.Connection, entries: Sequence[StoredKey]) -> None:
         """Insert keys. If another transaction was first, this one fails and is repeated."""
-        now = float(conn.execute(sa.select(NOW)).scalar_one())
+        now = read_clock(conn)
         rows = [
             {"name": key.encode(), "data": value, "expires_at": NEVER if ttl_s is None else now + ttl_s}
             for key, value, ttl_s in entries
