@@ -106,7 +106,7 @@ class SqlBacklog(Backlog):
 
     def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
         """Return the queues in which one of these tasks is a delayed message of an ordered lane."""
-        rows = self._db.read(_locate_with_work, ids, _LOCKING_LANES)
+        rows = self._db.read(_locate, ids, _LOCKING_LANES)
         return sorted({row.queue for row in rows if row.state == DELAYED and row.precedence == ORDERED_PRECEDENCE})
 
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
@@ -214,28 +214,27 @@ def _replace(conn: sa.Connection, queue: str, rows: Sequence[Row], state: int) -
     notify(conn, notifications_of(row | {"state": state} for row in rows))
 
 
-def locate(conn: sa.Connection, ids: Sequence[str]) -> list[Any]:
-    """Return where the messages of these tasks are. No other column is named, so that only the index of ids is read."""
-    query = sa.select(m.task_id, m.queue, m.state, m.precedence, m.id)
-    return [row for some in batched(ids, BATCH_ROWS) for row in conn.execute(query.where(m.task_id.in_(some)))]
-
-
 _POSITIONS = sa.select(m.runs_for, m.queue, m.state, m.precedence, m.id).limit(DELAYED_SEARCH_MAX)
 _DUE_NEXT = _POSITIONS.where(in_state(DELAYED), m.due_at > NOW).order_by(m.due_at).subquery()
 _LOCKING_LANES = _POSITIONS.where(m.locked_lane.is_not(None)).order_by(m.locked_lane).subquery()
 """The messages that hold an ordered lane, which means that the lane's other messages have to wait for them."""
 
 
-def _locate_with_work(conn: sa.Connection, ids: Sequence[str], candidates: Any) -> list[Any]:
-    """Do as `locate`, and add the messages that run in the name of these tasks.
+def _locate(conn: sa.Connection, ids: Sequence[str], candidates: Any) -> list[Any]:
+    """Return where the messages of these tasks are, and those that run in their name.
 
-    The column ``runs_for`` has no index, so these are looked for only among `candidates`, a subquery with a limit.
+    The column ``runs_for`` has no index, so the latter are looked for only among `candidates`, a subquery with a limit.
     """
     wanted = set(ids)
     # The server only tests for a beginning that all of the ids share. The exact comparison follows in Python.
     has_text = candidates.c.runs_for.contains(text_in_all(ids).decode())
     rows = conn.execute(sa.select(candidates).where(has_text)).all()
-    return [*locate(conn, ids), *(row for row in rows if not wanted.isdisjoint(decode_ancestors([row.runs_for])))]
+    in_their_name = [row for row in rows if not wanted.isdisjoint(decode_ancestors([row.runs_for]))]
+
+    # The condition names no other column, so that only the index of ids is read.
+    query = sa.select(m.task_id, m.queue, m.state, m.precedence, m.id)
+    own = [row for some in batched(ids, BATCH_ROWS) for row in conn.execute(query.where(m.task_id.in_(some)))]
+    return own + in_their_name
 
 
 def _seek(conn: sa.Connection, queue: str, state: WaitingState, task_id: str) -> str | None:
@@ -254,7 +253,7 @@ def _seek_delayed(conn: sa.Connection, ids: Sequence[str]) -> list[tuple[str, st
     """
     starts = {
         (row.queue, row.precedence, row.id - row.id % SEEK_RANGE)
-        for row in _locate_with_work(conn, ids, _DUE_NEXT)
+        for row in _locate(conn, ids, _DUE_NEXT)
         if row.state == DELAYED
     }
     return [(queue, encode_cursor(DELAYED, precedence, max(0, key - 1))) for queue, precedence, key in sorted(starts)]

@@ -120,7 +120,7 @@ class _DjangoTransactions(SqlTransactions):
 
     def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
         """Return the transaction of an atomic task, which is an ``atomic()`` block on Django's connection."""
-        return _DjangoTaskTransaction(self._db, self.name_of, self.implicit.alias)
+        return _DjangoTaskTransaction(self.database, self.name_of, self.implicit.alias)
 
     def _may_announce(self) -> bool:
         """Return whether a background thread may notify the workers after the caller's commit.
@@ -261,13 +261,8 @@ class _DjangoKv(SqlKv):
         with _apart_if_shared(keys):
             return super().get_many(keys)
 
-    def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
-        """Set `key` unless it exists, and return whether it was set."""
-        with _apart_if_shared([key]):
-            return super().add_if_absent(key, value, ttl_s)
-
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
-        """Replace the value of `key` if it is `old`, and return whether it was."""
+        """Replace the value of `key` if it is `old`, and return whether it was. `add_if_absent` calls this too."""
         with _apart_if_shared([key]):
             return super().compare_and_set(key, old, new, ttl_s)
 

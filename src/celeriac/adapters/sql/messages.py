@@ -308,7 +308,7 @@ def _all_or_error(delete: sa.Delete) -> sa.Select[Any]:
 class Messages:
     """The statements that differ between databases or that every task passes through."""
 
-    def __init__(self, db: Database, ordered_priority: Priority = None) -> None:
+    def __init__(self, db: Database, ordered_priority: Priority) -> None:
         self.claims_in_one_statement = db.family == POSTGRESQL
         """True on PostgreSQL. It also selects the other statements that only PostgreSQL has."""
         self.bounds = ScanBounds(db)

@@ -54,7 +54,7 @@ class SqlTransactions(Transactions):
     """
 
     def __init__(self, db: Database, for_tasks: Database) -> None:
-        self._db = db
+        self.database = db
         self._for_tasks = for_tasks
         self.announcer = CommitAnnouncer(db)
         """On PostgreSQL, it wakes the workers once the caller's transaction has committed."""
@@ -67,11 +67,6 @@ class SqlTransactions(Transactions):
         self._insert = ""
         self._packet_bytes: int | None = None
 
-    @property
-    def database(self) -> Database:
-        """The broker's database."""
-        return self._db
-
     def publish_in(self, transaction: Any, messages: Sequence[Message]) -> None:
         """Store messages on a SQLAlchemy session or connection, or a DB-API connection. Never ends its transaction.
 
@@ -82,11 +77,11 @@ class SqlTransactions(Transactions):
         rows = [NO_LANE | row for row in rows_of(messages)]
         try:
             connection = connection_of(transaction)
-            _check_family(connection, self._db.family)
+            _check_family(connection, self.database.family)
             xid = self._insert_rows(connection, rows)
         except Exception as exc:
             if isinstance(exc, sa_exc.SQLAlchemyError) or _driver_of(exc):
-                raise self._db.error(exc) from exc
+                raise self.database.error(exc) from exc
             raise
 
         if xid is not None and self._may_announce():
@@ -98,12 +93,12 @@ class SqlTransactions(Transactions):
 
     def find_unsettled(self, first_id: str, last_id: str, limit: int) -> Sequence[Message]:
         """Return the committed messages in a range of task ids that wait or are claimed, oldest first."""
-        return self._db.read(_find_unsettled, first_id, last_id, limit)
+        return self.database.read(_find_unsettled, first_id, last_id, limit)
 
     def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
         """Return the transaction of an atomic task, which has a connection of its own."""
         connection = None if outer is None else outer.connection
-        return AlchemyTransaction(self._db, self.name_of, tasks=self._for_tasks, outer=connection)
+        return AlchemyTransaction(self.database, self.name_of, tasks=self._for_tasks, outer=connection)
 
     def _insert_rows(self, connection: Any, rows: Sequence[Row]) -> int | None:
         """Insert rows on the caller's connection. Return the id of its transaction on PostgreSQL, and else None."""
@@ -124,9 +119,9 @@ class SqlTransactions(Transactions):
     def name_of(self, table: sa.Table) -> str:
         """Return the quoted name by which any connection to the database reaches one of the broker's tables."""
         if self._identity is None:
-            self._db.read(self._describe)
+            self.database.read(self._describe)
         named = sa.table(table.name, schema=self._table.schema)
-        return self._db.check_open().dialect.identifier_preparer.format_table(named)
+        return self.database.check_open().dialect.identifier_preparer.format_table(named)
 
     def _check_identity(self, identity: object) -> None:
         """Raise StoreRejected unless the caller's connection, which has this identity, leads to the broker's database.
@@ -135,10 +130,10 @@ class SqlTransactions(Transactions):
         """
         # The known identity is missing at first, and on PostgreSQL it changes when the server restarts.
         if identity != self._identity:
-            self._db.read(self._describe)
+            self.database.read(self._describe)
         if identity != self._identity:
             raise StoreRejected(
-                f"transaction is connected to another database than the broker ({self._db.store_id}), so the task "
+                f"transaction is connected to another database than the broker ({self.database.store_id}), so the task "
                 "cannot be committed with it; send the task after the commit instead"
             )
 
@@ -150,16 +145,16 @@ class SqlTransactions(Transactions):
     def _describe(self, conn: sa.Connection) -> None:
         """Look up what an insert on a caller's connection needs: the table, the statement and the identity."""
         # With the schema, because the caller's connection may have another search path.
-        schema = self._db.schema
-        if not schema and self._db.family == POSTGRESQL:
+        schema = self.database.schema
+        if not schema and self.database.family == POSTGRESQL:
             schema = conn.scalar(_SCHEMA_IN_SEARCH_PATH, {"name": message.name})
         table = sa.table(message.name, *map(sa.column, _COLUMNS), schema=schema)
         self._table = table
-        marks = ", ".join(["?" if self._db.family == SQLITE else "%s"] * len(_COLUMNS))
+        marks = ", ".join(["?" if self.database.family == SQLITE else "%s"] * len(_COLUMNS))
         name = conn.dialect.identifier_preparer.format_table(table)
         self._insert = f"INSERT INTO {name} ({', '.join(_COLUMNS)}) VALUES ({marks})"  # noqa: S608 - our own names
         self._packet_bytes = conn.info.get("packet_bytes")
-        self._identity = conn.exec_driver_sql(f"SELECT {_IDENTITY[self._db.family]}").scalar()
+        self._identity = conn.exec_driver_sql(f"SELECT {_IDENTITY[self.database.family]}").scalar()
 
 
 def _find_unsettled(conn: sa.Connection, first_id: str, last_id: str, limit: int) -> list[Message]:
