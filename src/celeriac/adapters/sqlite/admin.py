@@ -148,7 +148,7 @@ def decode_or_placeholder(key: int, data: bytes) -> Message:
         return messages_sql.damaged_message(key, data)
 
 
-def _peek(conn: ClockedConnection, queue: str, limit: int, wanted: MessageState | None = None) -> list[PeekedMessage]:
+def _peek(conn: ClockedConnection, queue: str, limit: int, wanted: MessageState | None) -> list[PeekedMessage]:
     """Return the next messages in delivery order, optionally only those in the state `wanted`."""
     now = conn.clock.wall()
     row = conn.execute("select id from queue where name=?", (queue,)).fetchone()

@@ -39,13 +39,7 @@ from msgspec.structs import replace
 from celeriac._core.model.ports import ChordStore
 from celeriac._core.model.ports.transfer import StoredChord
 from celeriac._core.model.runs.progress import Progress
-from celeriac._core.model.workflows.chords import (
-    KEEP_S_DEFAULT,
-    ChordFailures,
-    ChordHeader,
-    CompletedHeader,
-    HeaderResult,
-)
+from celeriac._core.model.workflows.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.adapters.base.chords import (
     COMPLETED_CHORD_TTL_S,
     DROPS_MAX,
@@ -104,7 +98,7 @@ _MARK = "insert into chord_part(chord, task_id, position) values(:key, :mark, :p
 _UNMARK = "delete from chord_part where chord=:key and task_id=:mark"
 # The marks with the prefix `:mark`. A prefix ends with a space, and "!" is the next character.
 _MARKS = "from chord_part where chord=:key and task_id>=:mark and task_id<rtrim(:mark) || '!'"
-_KEEP_S = f"select coalesce(max(coalesce(position, {KEEP_S_DEFAULT})), 0) {_MARKS}"
+_KEEP_S = f"select coalesce(max(position), 0) {_MARKS}"
 _SET_LIFE = f"update chord set {_LIFE} where key=:key"  # noqa: S608
 # The oldest marks in the log of resumable chords, up to an offset.
 _DISPLACED = "select task_id, position from chord_part where chord=? and task_id<=? order by task_id limit ?"

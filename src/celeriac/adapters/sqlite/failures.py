@@ -11,7 +11,6 @@ from collections.abc import Sequence
 
 from celeriac._core.model.marks.cancel_scope import revocable_ids, revoked_among
 from celeriac._core.model.message import DeadLetter, Message
-from celeriac._core.model.ports import FailureStore
 from celeriac._core.model.stores.failures import FailureGroup, FailureLimits, FailureTotals
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.sqlite.admin import read_letters
@@ -37,7 +36,7 @@ where c.id=? and d.task_id=? and (c.last_key>=d.key or c.until_at*1e6>d.key)
 """
 
 
-class SqliteFailures(base.BaseFailureStore, FailureStore):
+class SqliteFailures(base.BaseFailureStore):
     """The failures and dead letters of a SQLite store."""
 
     def __init__(self, handle: StoreHandle) -> None:

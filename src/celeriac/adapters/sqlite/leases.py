@@ -140,15 +140,14 @@ class SqliteLeaseOwner:
         """Return whether a lease is missing or has less than half of its time left."""
         return lease_until is None or lease_until < now + self.lease_s / 2
 
-    def ensure(self, conn: ClockedConnection) -> int:
-        """Return this owner's row id, ensuring that at least half a lease is left. Recreate the row if it was swept."""
+    def ensure(self, conn: ClockedConnection) -> None:
+        """Make sure that at least half a lease is left. Create the owner's row if it has none, or it was swept."""
         now = conn.clock.monotonic()
         row = conn.execute("select lease_until from node where id=?", (self.node,)).fetchone()
         if row is None:
             self._register(conn, now)
         elif self.needs_renewal(row[0], now):
-            self.renew(conn, self.lease_s)
-        return self.node
+            self._renew(conn, self.lease_s)
 
     def _register(self, conn: ClockedConnection, now: float) -> None:
         region = self.region if self.region >= 0 else None
@@ -159,18 +158,17 @@ class SqliteLeaseOwner:
         assert node is not None
         self.node = node
 
-    def renew(self, conn: ClockedConnection, lease_s: float) -> bool:
-        """Renew the lease. If the row was swept, create a new one and return False."""
+    def _renew(self, conn: ClockedConnection, lease_s: float) -> None:
+        """Renew the lease. If the row was swept, create a new one."""
         now = conn.clock.monotonic()
         done = conn.execute("update node set lease_until=? where id=?", (now + lease_s, self.node)).rowcount
         if not done:
             self._register(conn, now)
-        return bool(done)
 
     def renew_claims(self, conn: ClockedConnection, lease_s: float) -> set[tuple[int, int]]:
         """Renew the lease if there is one, and return the key and attempt of each claim."""
         if self.node:
-            self.renew(conn, lease_s)
+            self._renew(conn, lease_s)
         return set(conn.execute("select key, attempt from claimed where node=?", (self.node,)).fetchall())
 
     def register_owner(self, conn: ClockedConnection, slot_table_bytes: int) -> int:
