@@ -150,11 +150,10 @@ def decode_or_placeholder(key: int, data: bytes) -> Message:
 
 def _peek(conn: ClockedConnection, queue: str, limit: int, wanted: MessageState | None) -> list[PeekedMessage]:
     """Return the next messages in delivery order, optionally only those in the state `wanted`."""
-    now = conn.clock.wall()
-    row = conn.execute("select id from queue where name=?", (queue,)).fetchone()
-    if row is None or limit <= 0:
+    if limit <= 0:
         return []
-    (queue_id,) = row
+    now = conn.clock.wall()
+    queue_id = messages_sql.queue_id(conn, queue)
 
     views: list[PeekedMessage] = []
     # A delayed message stays in `due` until a claim moves it. If its time has come, it is listed among the ready ones,
@@ -188,11 +187,7 @@ def _peek(conn: ClockedConnection, queue: str, limit: int, wanted: MessageState 
 
 def _purge(conn: ClockedConnection, queue: str) -> int:
     """Delete one batch of ready and delayed messages and return their number, 0 once the queue is empty."""
-    row = conn.execute("select id from queue where name=?", (queue,)).fetchone()
-    if row is None:
-        return 0
-    (queue_id,) = row
-
+    queue_id = messages_sql.queue_id(conn, queue)
     keys = conn.execute(
         "select key from ordered where queue=? and is_blocked=1 limit ?", (queue_id, _PURGE_MAX)
     ).fetchall()

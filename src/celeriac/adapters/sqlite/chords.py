@@ -56,11 +56,9 @@ from celeriac.adapters.base.chords import (
     stored_result,
 )
 from celeriac.adapters.sqlite.driver import ClockedConnection
-from celeriac.adapters.sqlite.kv import ALIVE, Clocks, clocks
+from celeriac.adapters.sqlite.kv import ALIVE, REMOVE_WITH_EACH_WRITE, Clocks, clocks
 from celeriac.adapters.sqlite.store import StoreHandle
 
-# Each write removes more expired rows than it can add, so that they never accumulate.
-_REMOVE_WITH_EACH_WRITE = 4
 _LIFE = "expires_at=:wall + :ttl, expires_monotonic=:mono + :ttl, boot_id=:boot"
 # `size` is the registered size of the header. `extra_size` counts the tasks that were added later, and one if it is
 # resumable.
@@ -323,7 +321,7 @@ def _add_results(conn: ClockedConnection, parts: Sequence[HeaderResult]) -> list
             refused.append(part.task_id)
 
     conn.execute(_COUNT, {"key": row.key, "added": added})
-    remove_expired(conn, now, _REMOVE_WITH_EACH_WRITE * len(parts))
+    remove_expired(conn, now, REMOVE_WITH_EACH_WRITE * len(parts))
     return refused
 
 
@@ -436,7 +434,7 @@ def any_expired(conn: ClockedConnection) -> bool:
     return conn.execute(_EXPIRED, clocks(conn)).fetchone() is not None
 
 
-def remove_expired(conn: ClockedConnection, now: Clocks, many: int = _REMOVE_WITH_EACH_WRITE) -> bool:
+def remove_expired(conn: ClockedConnection, now: Clocks, many: int = REMOVE_WITH_EACH_WRITE) -> bool:
     """Delete a few header results of one expired chord, and the chord once none are left. Return whether there was one."""
     expired = conn.execute(_EXPIRED, now).fetchone()
     if expired is not None and conn.execute(_REMOVE, {"key": expired[0], "many": many}).rowcount < many:

@@ -339,8 +339,17 @@ class SqliteConnection:
                 conn.close()
 
     def check_location(self) -> None:
-        """Raise StoreMisconfigured unless the path can hold a database."""
-        check_location(self.path)
+        """Raise StoreMisconfigured if the directory is missing or on a network file system, or the path is a directory."""
+        path = Path(self.path)
+        if not path.parent.is_dir():
+            raise StoreMisconfigured(f"the directory {str(path.parent)!r} of the database does not exist; create it")
+        if path.is_dir():
+            raise StoreMisconfigured(f"{self.path!r} is a directory; the URL must name a file in it")
+        if kind := network_file_system(self.path):
+            raise StoreMisconfigured(
+                f"{self.path!r} is on a network file system ({kind}), where SQLite loses data; "
+                "move the database to a local disk, or use a broker with a server"
+            )
 
     def allow_reopen(self) -> None:
         """Allow the connection to open again after `close(permanently=True)`."""
@@ -412,17 +421,3 @@ def database_path(url: str, base_dir: str = "") -> str:
     if not parsed.path or parsed.path == ":memory:":
         raise StoreMisconfigured(f"{mask_url(url)!r} names no file; for a store in memory use memory://")
     return os.path.realpath(Path(base_dir, parsed.path))
-
-
-def check_location(path: str) -> None:
-    """Raise StoreMisconfigured if the directory is missing or on a network file system, or if `path` is a directory."""
-    folder = Path(path).parent
-    if not folder.is_dir():
-        raise StoreMisconfigured(f"the directory {str(folder)!r} of the database does not exist; create it")
-    if Path(path).is_dir():
-        raise StoreMisconfigured(f"{path!r} is a directory; the URL must name a file in it")
-    if kind := network_file_system(path):
-        raise StoreMisconfigured(
-            f"{path!r} is on a network file system ({kind}), where SQLite loses data; "
-            "move the database to a local disk, or use a broker with a server"
-        )

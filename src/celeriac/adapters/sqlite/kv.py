@@ -20,7 +20,7 @@ from celeriac.adapters.sqlite.leases import BOOT_ID
 from celeriac.adapters.sqlite.store import StoreHandle
 
 # Each write removes more expired rows than it can add, so that they never accumulate.
-_REMOVE_WITH_EACH_WRITE = 4
+REMOVE_WITH_EACH_WRITE = 4
 # A scan reads this many keys per transaction.
 _SCAN_MAX = 500
 # SQL expressions for whether a row has not expired, and for the seconds that it has left. `clocks` gives the
@@ -36,7 +36,7 @@ _PUT = (
 _SCAN = f"select key from kv where key>=:low and key<:high and {ALIVE} order by key limit {_SCAN_MAX}"  # noqa: S608
 _DELETE_EXPIRED = (
     "delete from kv where key in "  # noqa: S608
-    f"(select key from kv where expires_at<=:wall order by expires_at limit {_REMOVE_WITH_EACH_WRITE}) and not {ALIVE}"
+    f"(select key from kv where expires_at<=:wall order by expires_at limit {REMOVE_WITH_EACH_WRITE}) and not {ALIVE}"
 )
 # SQLite's JSON functions truncate a string at this character, so `get_many` reads a key that has it separately.
 _NUL = "\0"

@@ -19,6 +19,7 @@ from celeriac.adapters.sqlite.admin import decode_or_placeholder
 from celeriac.adapters.sqlite.backlog import first_of_rank
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.lanes import HAS_LANE, WHOLE_RANKS, LaneTurns, fraction_of
+from celeriac.adapters.sqlite.messages import data_of, queue_id
 from celeriac.adapters.sqlite.store import StoreHandle
 
 COUNT_MAX = 10_000
@@ -75,7 +76,7 @@ class SqliteLanes(Lanes):
 
     def lane(self, queue: str, name: str) -> Lane | None:
         """Return one lane, or None if it is empty."""
-        return self._handle.connection().read(lambda conn: _describe(conn, _queue_id(conn, queue), fraction_of(name)))
+        return self._handle.connection().read(lambda conn: _describe(conn, queue_id(conn, queue), fraction_of(name)))
 
     def pause_lanes(self, queue: str, names: Sequence[str], label: str) -> None:
         """Stop deliveries from these lanes, creating the queue if necessary."""
@@ -95,13 +96,13 @@ class SqliteLanes(Lanes):
 
 def _pause(conn: ClockedConnection, queue: str, names: Sequence[str], label: str) -> None:
     conn.execute("insert or ignore into queue(name) values(?)", (queue,))
-    number = _queue_id(conn, queue)
+    number = queue_id(conn, queue)
     rows = [(number, fraction_of(name), name, label) for name in names]
     conn.executemany("insert or replace into paused_lane(queue, fraction, name, label) values(?,?,?,?)", rows)
 
 
 def _resume(conn: ClockedConnection, queue: str, names: Sequence[str]) -> None:
-    number = _queue_id(conn, queue)
+    number = queue_id(conn, queue)
     fractions = [fraction_of(name) for name in names]
     conn.executemany("delete from paused_lane where queue=? and fraction=?", [(number, each) for each in fractions])
     # A consumer that skips many lanes remembers which others it can claim from, and has removed the paused ones from
@@ -114,7 +115,7 @@ def _resume(conn: ClockedConnection, queue: str, names: Sequence[str]) -> None:
 
 def _largest_lanes(conn: ClockedConnection, queue: str, limit: int) -> list[Lane]:
     """Return up to `limit` lanes, the longest first. Among very many lanes, only the first ones are compared."""
-    number = _queue_id(conn, queue)
+    number = queue_id(conn, queue)
     counts = Counter[float]()
     # The last source adds nothing to a count. It only reveals the ordered lanes in which no message waits.
     for source in (*_WAITING, "ordered where queue=:queue and is_blocked=0"):
@@ -136,7 +137,7 @@ def _largest_lanes(conn: ClockedConnection, queue: str, limit: int) -> list[Lane
 
 
 def _count_lanes(conn: ClockedConnection, queue: str, limit: int) -> LaneCounts:
-    number = _queue_id(conn, queue)
+    number = queue_id(conn, queue)
     if not conn.execute(_HAS_LANES, {"queue": number}).fetchone()[0]:
         return LaneCounts(0, ())
 
@@ -157,11 +158,6 @@ def _count_lanes(conn: ClockedConnection, queue: str, limit: int) -> LaneCounts:
     return LaneCounts(counts.total(), lanes)
 
 
-def _queue_id(conn: ClockedConnection, queue: str) -> int:
-    """Return the id of a queue, or 0, which matches no rows, if it does not exist."""
-    return int(conn.execute("select ifnull(max(id), 0) from queue where name=?", (queue,)).fetchone()[0])
-
-
 def _describe(conn: ClockedConnection, queue: int, fraction: float) -> Lane | None:
     """Return the size and the first message of the lane with this fraction, or None if it is empty."""
     ranks = [{"queue": queue, "rank": rank + fraction, "most": COUNT_MAX} for rank in WHOLE_RANKS]
@@ -178,8 +174,7 @@ def _describe(conn: ClockedConnection, queue: int, fraction: float) -> Lane | No
                 continue
 
             key, attempt, crashes, due_at, is_parked = row
-            (data,) = conn.execute("select data from message where key=?", (key,)).fetchone()
-            message = decode_or_placeholder(key, data)
+            message = decode_or_placeholder(key, data_of(conn, key))
             if due_at is not None and due_at <= conn.clock.wall():
                 first = PeekedMessage(message, "ready", None, attempt, crashes)
             else:

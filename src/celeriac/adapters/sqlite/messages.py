@@ -212,7 +212,7 @@ def retry_in_lane(conn: ClockedConnection, node: int, receipt: Receipt, follow_u
     """
     key = receipt.key
     state = _claimed_state(conn, node, receipt)
-    if state is None or not is_retry_in_lane(decode_message(_data_of(conn, key)), follow_up):
+    if state is None or not is_retry_in_lane(decode_message(data_of(conn, key)), follow_up):
         return False
     conn.execute("delete from claimed where key=?", (key,))
     conn.execute("update message set data=?, history=0 where key=?", (_encode(follow_up), key))
@@ -223,13 +223,19 @@ def retry_in_lane(conn: ClockedConnection, node: int, receipt: Receipt, follow_u
     return True
 
 
+def queue_id(conn: ClockedConnection, queue: str) -> int:
+    """Return the id of a queue, or 0, which matches no rows, if it does not exist."""
+    return int(conn.execute("select ifnull(max(id), 0) from queue where name=?", (queue,)).fetchone()[0])
+
+
 def queue_name(conn: ClockedConnection, number: int) -> str:
     """Return the name of an existing queue."""
     (name,) = conn.execute("select name from queue where id=?", (number,)).fetchone()
     return str(name)
 
 
-def _data_of(conn: ClockedConnection, key: int | str) -> bytes:
+def data_of(conn: ClockedConnection, key: int | str) -> bytes:
+    """Return the bytes of an existing message."""
     data: bytes = conn.execute("select data from message where key=?", (key,)).fetchone()[0]
     return data
 
@@ -286,7 +292,7 @@ def _bury(conn: ClockedConnection, key: int | str, state: StateRow, verdict: Bur
     Unless it is parked, it gets a position, which is the unique microsecond of its burial, and a group, which it
     shares with others that have the same task and error.
     """
-    data = _data_of(conn, key)
+    data = data_of(conn, key)
     message = decode_message(data)
 
     position = None
@@ -364,7 +370,7 @@ def enqueue_as_new(conn: ClockedConnection, key: int, row: StateRow, due_at: flo
     is_in_lane = row.rank % 1 != 0
     if is_in_lane:
         with suppress(*UNREADABLE):
-            message = decode_message(_data_of(conn, key))
+            message = decode_message(data_of(conn, key))
 
     if message is not None and message.ordered:
         copy = f"insert into message(key, data, history) select {_NEW_KEY}, data, history from message where key=?"  # noqa: S608
