@@ -18,13 +18,13 @@ def join_burst(
     Returns:
         The history, its stored form and the call's burst, or None if the store no longer has `before_data`.
     """
-    before = rules.decode(before_data, KeyHistory) or KeyHistory()
+    before = rules.decode_history(before_data)
     history, burst = rules.with_debounced(before, call, debounce)
     if history == before:
         return before, before_data, burst
 
     data = msgspec.msgpack.encode(history)
-    keep_s = debounce.max_s + rules.BACKLOG_S
+    keep_s = rules.kept_s(debounce)
     if not store.compare_and_set(rules.HISTORY_KEY + key, before_data, data, keep_s):
         return None
 

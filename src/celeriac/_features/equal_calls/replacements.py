@@ -38,7 +38,7 @@ from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import AtomicKvStore, Broker
 from celeriac._core.model.states import REVOKED, SUCCESS
 from celeriac._features.durable.stopping import are_idle
-from celeriac._features.equal_calls.rules import BACKLOG_S, decode
+from celeriac._features.equal_calls.rules import BACKLOG_S, TRIES_MAX, decode
 from celeriac._features.equal_calls.search import SearchResult, has_ready_messages, search_broker
 from celeriac._features.equal_calls.unique import (
     CALL_KEY,
@@ -58,8 +58,6 @@ _UNFINISHED_S = 7 * 86400.0
 """For how long after `Replacement.seen_at` the record of an unfinished replacement is kept."""
 _SEEN_INTERVAL_S = 30.0
 """`Replacement.seen_at` advances by at least this much, so that most tasks need not write the record."""
-_TRIES_MAX = 100
-"""A try fails only because another process has succeeded."""
 
 
 class End(Struct, frozen=True):
@@ -141,7 +139,7 @@ class WatchedReplacement:
     def _update(self, sent_at: float | None, change: Callable[[Replacement], Replacement]) -> Replacement | None:
         """Change the record if it is unfinished and belongs to this call. Return what is stored."""
         record = None
-        for _ in range(_TRIES_MAX):
+        for _ in range(TRIES_MAX):
             (data,) = self._store.get_many([self._key])
             record = decode(data, Replacement)
             if record is None or record.end is not None or record.sent_at != sent_at:

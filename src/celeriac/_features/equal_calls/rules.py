@@ -31,6 +31,8 @@ HISTORY_KEY = "equal:"
 SUCCESSOR_KEY = "debounce-call:"
 BACKLOG_S = 86400.0
 """The time that a message is expected to spend in its queue at most."""
+TRIES_MAX = 100
+"""The limit on attempts to change a stored value. A try fails only because another process has succeeded."""
 _SKEW_MAX_S = 86400.0
 """The greatest difference between clocks that logical times make up for."""
 _REMEMBERED_MAX = 16
@@ -126,6 +128,11 @@ def decode(data: bytes | None, kind: type[T]) -> T | None:
     with suppress(msgspec.DecodeError):  # a record in another format is replaced
         return None if data is None else msgspec.msgpack.decode(data, type=kind)
     return None
+
+
+def decode_history(data: bytes | None) -> KeyHistory:
+    """Return a stored history, or an empty one if there is none."""
+    return decode(data, KeyHistory) or KeyHistory()
 
 
 def kept_s(rule: Uniqueness | Debounce | None) -> float:

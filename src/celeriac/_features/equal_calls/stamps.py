@@ -38,9 +38,10 @@ from celeriac._core.runtime.throttle import LogThrottle
 from celeriac._features.equal_calls.bursts import join_burst
 from celeriac._features.equal_calls.rules import (
     HISTORY_KEY,
+    TRIES_MAX,
     ComparedCall,
     KeyHistory,
-    decode,
+    decode_history,
     stamped_after,
     stamped_last,
     with_debounced,
@@ -49,8 +50,6 @@ from celeriac._features.equal_calls.unique import call_key
 
 log = logging.getLogger("celeriac.client")
 
-_TRIES_MAX = 100
-"""A try fails only because another process has succeeded."""
 _warnings = LogThrottle(1, 60.0)
 
 
@@ -138,7 +137,7 @@ class CallOrder:
             if isinstance(rule, Debounce):
                 (self._history_data,) = self._store().get_many([HISTORY_KEY + key])
                 self._debounce_key = key
-                self._history = decode(self._history_data, KeyHistory) or KeyHistory()
+                self._history = decode_history(self._history_data)
                 self.stamp = stamped_last(self.stamp, self._history)
             else:
                 from celeriac._features.equal_calls.gate import last_end_of  # imported lazily: few senders need it
@@ -166,7 +165,7 @@ class CallOrder:
         assert isinstance(self._rule, Debounce)
         call = ComparedCall(task_id, self.stamp, queue=queue)
         with self._using_store():
-            for _ in range(_TRIES_MAX):
+            for _ in range(TRIES_MAX):
                 # `join_burst` returns None if another process has changed the history since it was read.
                 if join_burst(self._store(), self._debounce_key, self._history_data, call, self._rule):
                     return
