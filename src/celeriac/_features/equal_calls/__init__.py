@@ -29,7 +29,8 @@ published if an equal one was, and its sender gets the result of that one (ADR 9
 delay and then entered in its burst, which a worker otherwise does when it first sees the call (ADR 94).
 
 Terms
------ Besides those above:
+-----
+Besides those above:
 
 - The *key history* (`KeyHistory`) has the latest leaders and bursts of one key.
 - The *send stamp* (`SendStamp`) of a message says when and how the call was sent. Its `token` tells the call from
@@ -37,8 +38,9 @@ Terms
 - The *logical time* in a stamp, if there is one, replaces the time of sending in the order of calls.
 
 Stored keys
------------ All keys are in the state store. ``KEY`` stands for ``unique:TASK:DIGEST`` or ``debounce:TASK:DIGEST``, and
-"the period" for `unique_for` or `debounce_max`. Workers write these keys:
+-----------
+All keys are in the state store. ``KEY`` stands for ``unique:TASK:DIGEST`` or ``debounce:TASK:DIGEST``, and "the period"
+for `unique_for` or `debounce_max`. Workers write these keys:
 
 | Key | Value | Lifetime |
 |---|---|---|
@@ -85,9 +87,9 @@ Read `rules.py` first, and then `gate.py`.
 - `superseded.py` finds the call that has superseded another, for operators.
 
 Related code that does not import the feature
---------------------------------------------- Most code that knows equal calls imports this package,
-`_core/model/marks/equal_calls.py` or `_core/model/marks/replacements.py`, or uses the `Uniqueness` or `Debounce` of a
-task's policy. This does not:
+---------------------------------------------
+Most code that knows equal calls imports this package, `_core/model/marks/equal_calls.py` or
+`_core/model/marks/replacements.py`, or uses the `Uniqueness` or `Debounce` of a task's policy. This does not:
 
 - `_core/limits/keys.py` computes the digest of the arguments, with the secret from `_client/key_secret.py`.
 - `schedules/entries.py` refuses a debounced periodic task with a fixed id, and `_client/retry.py` refuses to send a

@@ -60,11 +60,10 @@ class EqualCallInterceptor(RunInterceptor):
 
         try:
             decision = self._gate.decide(is_redelivered=delivery.history > 0)
-            if isinstance(decision, SharedOutcome) and builder.policy.is_durable and self._has_own_run(decision):
-                return (
-                    None  # the interceptor of durable tasks answers a second send, without sending its callbacks again
-                )
             if isinstance(decision, SharedOutcome):
+                if builder.policy.is_durable and self._has_own_run(decision):
+                    # The interceptor of durable tasks answers a second send, without sending its callbacks again.
+                    return None
                 return _answer_equal_call(delivery, decision)
         except BackendUnavailable as error:
             log_tasks.message_postponed(message.id, message.task, error)
