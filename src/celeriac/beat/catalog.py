@@ -1,8 +1,5 @@
 """`app.schedules`, which lists and changes periodic tasks while schedulers are running.
 
-An entry is declared, or it was added to the state store. The store has at most one row (`StoredEntry`) for each name. A
-separate run record (`RunRecord`) has the entry's last run and its cursor.
-
 An app that signs or encrypts its messages also protects the rows. A *refused row* is one that cannot be verified or
 decrypted, and a ``refusal`` is the text that says why. `ScheduleStore.verify` puts a substitute in the place of a
 refused row: None if its signature is missing, untrusted or wrong, and the override `PAUSED` if it may be genuine.

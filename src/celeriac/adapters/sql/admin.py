@@ -1,8 +1,5 @@
 """Queue administration in SQL tables.
 
-Every message is a row of ``celeriac_message``, whose columns are `m`. A row's ``precedence`` is its priority, with the
-smallest number first.
-
 A buried message keeps its row but is not delivered. Its state is FAILED if its task has ended with an error, DEAD if
 a worker has given up on it, or PARKED if it waits for a worker that has the code for its task. FAILED and DEAD messages
 also have an entry in the index of failures (`failures.py`).

@@ -3,13 +3,9 @@
 A chord has one row in ``celeriac_chord`` with its counts, and rows in ``celeriac_chord_part`` for its header tasks.
 Every change locks the chord's row first, so exactly one header task sees the count become complete.
 
-A resumable chord keeps its results, so that its failed tasks can be retried. To bound that storage, each is entered in
-a log, which is stored like a chord with the id `RESUMABLE_LOG_ID`. An entry's offset is the running total of the bytes
-of all entries. See `celeriac.adapters.base.chords`.
-
-A failed header task can be retried for ``keep_s`` seconds, and a chord becomes resumable only if one of its failures
-has a ``keep_s`` above 0. A retry withdraws the failure from the count. The chord reopens when the last failure is
-withdrawn.
+`celeriac.adapters.base.chords` explains how a failed chord becomes resumable, and the log that bounds the storage of
+such chords. That log is stored like a chord with the id `RESUMABLE_LOG_ID`. A chord becomes resumable only if one of its
+failures has a ``keep_s`` above 0.
 """
 
 from __future__ import annotations

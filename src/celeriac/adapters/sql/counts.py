@@ -1,7 +1,7 @@
 """Counting the messages of queues, by their states.
 
 All counts of one queue come from one statement, so that a message that changes its state meanwhile is counted once. A
-message whose row is still DELAYED although its time has come is reported as ready, not as delayed.
+message that `IS_DUE` is reported as ready, not as delayed.
 """
 
 from __future__ import annotations

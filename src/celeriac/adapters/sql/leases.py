@@ -1,10 +1,8 @@
 """Leases, the recovery of a dead owner's messages, and the removal of expired rows.
 
 A claim is valid for one lease period by itself, and after that for as long as its owner's row in ``celeriac_lease`` has
-not expired. So a claim needs no second write, and one write renews any number of claims.
-
-The column ``due_at`` of a message depends on its state (see `celeriac.adapters.sql.schema`). For a CLAIMED message it
-is the end of that first lease period, and a renewal does not change it. For a DEAD one it is the time of its burial.
+not expired. So a claim needs no second write, and one write renews any number of claims. The ``due_at`` of a claimed
+message is the end of that first period, and a renewal does not change it.
 """
 
 from __future__ import annotations

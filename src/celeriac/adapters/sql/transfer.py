@@ -152,11 +152,7 @@ class SqlBrokerTransfer(_SqlTransfer, BrokerTransfer):
                 yield stored
 
     def load_messages(self, messages: Mapping[str, StoredMessage], keep_s: float) -> None:
-        """Store the messages that have not been copied before, in one transaction.
-
-        Each message is given with a key of ``celeriac_kv`` that records its copy. A message whose key exists is
-        skipped. The others are stored together with their keys, which last for `keep_s`.
-        """
+        """Store the messages that have not been copied before, in one transaction."""
         insert = BulkInsert(self._db.family, schema.message, (*ROW_COLUMNS, *NO_LANE, "attempt", "crashes", "history"))
 
         def load(conn: sa.Connection) -> None:

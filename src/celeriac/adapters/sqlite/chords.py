@@ -7,13 +7,8 @@ immediately and removed a few rows per write and by each sweep.
 When a chord completes, `_RESULTS` is appended to the id of its row, and that row expires together with the results. A
 new row under the original id remembers which task completed the chord.
 
-A chord that has all its results becomes resumable if one of them is a failure that can be retried: it keeps the results
-for that retry. That adds one to the chord's size, so that no further result completes it. Retrying a task withdraws its
-failure from the count, and the chord reopens when no failure is left.
-
-The storage of resumable chords has to be bounded. Each is therefore written to a log with an offset, which is the
-running total of the bytes of the results of all entries so far. Once the total is `FailureLimits.bytes_max` past the
-offset of a chord, that chord is dropped. The log is stored as if it were a chord, with the id `RESUMABLE_LOG_ID`.
+`celeriac.adapters.base.chords` explains how a failed chord becomes resumable, and the log that bounds the storage of
+such chords. That log is stored as if it were a chord, with the id `RESUMABLE_LOG_ID`.
 
 Besides the header tasks, the table ``chord_part`` has *chord marks*. These are rows for bookkeeping, which have no
 ``entry`` and put the other columns to different uses:

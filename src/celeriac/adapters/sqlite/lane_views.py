@@ -1,10 +1,7 @@
 """The part through which nodes skip the lanes of a SQLite store, and tools describe and pause them.
 
-A lane has no row of its own. Instead, the fraction of each message's rank, ``rank % 1``, identifies the lane, and a
-lane with messages of several priorities has several ranks.
-
-All messages of an ordered lane are listed in the table ``ordered``, where all but the first are blocked.
-`celeriac.adapters.sqlite.lanes` has the details.
+A lane has no row of its own, and one with messages of several priorities has several ranks, which all have the same
+fraction, ``rank % 1``. `celeriac.adapters.sqlite.lanes` explains how lanes are stored.
 """
 
 from __future__ import annotations

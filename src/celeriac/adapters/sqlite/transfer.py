@@ -129,11 +129,7 @@ class SqliteTransfer(BrokerTransfer, BackendTransfer):
                 yield StoredMessage(str(key), message, attempt, crashes, history, burial, buried_at)
 
     def load_messages(self, messages: Mapping[str, StoredMessage], keep_s: float) -> None:
-        """Store the messages that have not been copied before, in one transaction.
-
-        Each message comes with a key of the table ``kv``, which is set for `keep_s` seconds to record that the message
-        has been copied. A migration that is repeated therefore does not store it twice.
-        """
+        """Store the messages that have not been copied before, in one transaction."""
         store = self._handle.checked_store()
 
         def load(conn: ClockedConnection) -> None:
