@@ -14,7 +14,7 @@ from copy import deepcopy
 from datetime import datetime, timezone
 from typing import Any, Literal
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.model.errors import CeleriacError, CeleriacWarning, EncodeError, ImproperlyConfigured
@@ -458,20 +458,13 @@ class Schedules:
             return EntryInfo(name, source, None, f"periodic task {name!r}: its schedule raised {exc!r}")
 
         next_run_at = coming[0] if coming else None
+        info = EntryInfo(name, source, entry, refusal, next_run_at, overdue_since=overdue)
         if record is None or record.last_run_at is None:
-            return EntryInfo(name, source, entry, refusal, next_run_at, overdue_since=overdue)
+            return info
 
         last_run_at = datetime.fromtimestamp(record.last_run_at, getattr(entry.schedule, "tz", timezone.utc))
-        return EntryInfo(
-            name,
-            source,
-            entry,
-            error=refusal,
-            next_run_at=next_run_at,
-            last_run_at=last_run_at,
-            last_task_id=record.last_task_id,
-            total_run_count=record.count,
-            overdue_since=overdue,
+        return structs.replace(
+            info, last_run_at=last_run_at, last_task_id=record.last_task_id, total_run_count=record.count
         )
 
 

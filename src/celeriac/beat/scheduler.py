@@ -36,7 +36,7 @@ CHECK_MIN_S = 0.01
 """The shortest time between two checks of an entry that is not due."""
 CLOCK_SKEW_MAX_S = 60.0
 """A last run that is further in the future was recorded under a wrong clock."""
-_EDITABLE = ("task", "schedule", "args", "kwargs", "options")
+EDITABLE_FIELDS = ("task", "schedule", "args", "kwargs", "options")
 
 
 class SchedulingError(CeleriacError):
@@ -125,12 +125,12 @@ class ScheduleEntry:
 
     def update(self, other: ScheduleEntry) -> None:
         """Take the task, schedule, arguments and options of `other`, and keep the record of runs."""
-        for field in _EDITABLE:
+        for field in EDITABLE_FIELDS:
             setattr(self, field, getattr(other, field))
 
     def editable_fields_equal(self, other: ScheduleEntry) -> bool:
         """Return whether `update` would change nothing."""
-        return all(getattr(self, field) == getattr(other, field) for field in _EDITABLE)
+        return all(getattr(self, field) == getattr(other, field) for field in EDITABLE_FIELDS)
 
     def __iter__(self) -> Iterator[tuple[str, Any]]:
         return iter(vars(self).items())

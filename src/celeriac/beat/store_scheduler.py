@@ -49,6 +49,7 @@ from celeriac.beat.renames import carry_over_pauses
 from celeriac.beat.scheduler import (
     CHECK_MIN_S,
     CLOCK_SKEW_MAX_S,
+    EDITABLE_FIELDS,
     ScheduleEntry,
     Scheduler,
     SchedulingError,
@@ -830,13 +831,7 @@ class EditableSchedule:
 
 
 def _fields_of(entry: ScheduleEntry) -> dict[str, Any]:
-    return {
-        "task": entry.task,
-        "schedule": entry.schedule,
-        "args": _snapshot(entry.args),
-        "kwargs": _snapshot(entry.kwargs),
-        "options": _snapshot(entry.options),
-    }
+    return {field: _snapshot(getattr(entry, field)) for field in EDITABLE_FIELDS}
 
 
 def _snapshot(value: object) -> object:
