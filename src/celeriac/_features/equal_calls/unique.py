@@ -1,9 +1,7 @@
 """The sender's shortcut for unique tasks, which publishes only the first of several equal calls.
 
-Of the calls with the same key (`call_key`) within the task's period, `unique_for`, only the first runs. The sender can
-drop the others itself, and return the id of the first. It does so only for a call that is published at once, has no
-given id, callback or workflow, and is no retry. Workers decide about all other calls
-(`celeriac._features.equal_calls.gate`).
+The sender drops the other calls with the same key (`call_key`), and returns the id of the first. The package's
+introduction says which calls take this shortcut. Workers decide about all others (`gate.py`).
 
 Several senders may make the same call at once, and none of them may be given the id of a message that was never
 published. The first sender therefore locks the call's key in the state store, publishes, and only then marks the key as

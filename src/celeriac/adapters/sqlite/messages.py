@@ -4,9 +4,6 @@ Each function runs inside the caller's transaction. Wherever possible, one state
 
 A receipt consists of the message key and the attempt number of one claim, and `node` is the id of the broker object
 that holds the claim.
-
-In an ordered lane, only the first message has a state row, and the others wait in the table ``ordered``
-(`celeriac.adapters.sqlite.lanes`).
 """
 
 from __future__ import annotations
