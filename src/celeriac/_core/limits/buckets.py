@@ -9,7 +9,7 @@ A start needs all of the following from each of its buckets:
 
 | The bucket has | A start needs | After the start |
 |---|---|---|
-| A rate | The next token, at ``last_at + cost * interval_s``. | `last_at` is the time of its token, and `cost` its own. |
+| A rate | The next token, at ``last_at + cost * interval_s``. | `last_at` and `cost` are those of this start. |
 | A concurrency limit | Fewer permits in `running` than the limit. | Its node has one more, until the run ends. |
 | A cooldown | The time `cooldown_until`. | |
 
@@ -27,8 +27,8 @@ leads to a position in the queue:
 | By several buckets. | No | Its position in one would hold up others while it waits for the second. |
 | By one, for lack of a token or in a cooldown. | Yes | |
 | By one, for lack of a permit, for less than `_OVERDUE_S`. | No | So short a wait is not worth an unused permit. |
-| The same for longer, but its `Asker.line` had the latest start. | No | The permit would only pass between jobs of one line. |
-| The same for longer, and another line had the latest start. | Yes | |
+| For longer, but its `Asker.line` had the latest start. | No | The permit would only pass between jobs of one line. |
+| For longer, and another line had the latest start. | Yes | |
 """
 
 from __future__ import annotations

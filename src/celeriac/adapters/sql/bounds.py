@@ -25,7 +25,7 @@ can have appeared since:
 | Was published since. | Its id is larger than the last one that had been issued then. |
 | Has changed its state since, as by a requeue. | The change has set ``due_at`` to its own time or a later one. |
 | Was written earlier, but committed since. | In the same two ways, counted from before its transaction first wrote. |
-| Was changed by hand, or after the server's clock was set back. | By reading the whole table, each `FULL_SURVEY_EACH_S`. |
+| Was changed by hand, or after the server's clock was set back. | It reads the whole table each `FULL_SURVEY_EACH_S`. |
 
 For the third case, each survey notes the *writers*: the transactions that have written to the table and not yet ended.
 Their rows are not visible yet, but their locks on the table are.

@@ -4,8 +4,8 @@ A chord has one row in ``celeriac_chord`` with its counts, and rows in ``celeria
 Every change locks the chord's row first, so exactly one header task sees the count become complete.
 
 `celeriac.adapters.base.chords` explains how a failed chord becomes resumable, and the log that bounds the storage of
-such chords. That log is stored like a chord with the id `RESUMABLE_LOG_ID`. A chord becomes resumable only if one of its
-failures has a ``keep_s`` above 0.
+such chords. That log is stored like a chord with the id `RESUMABLE_LOG_ID`. A chord becomes resumable only if one of
+its failures has a ``keep_s`` above 0.
 """
 
 from __future__ import annotations

@@ -339,7 +339,7 @@ class SqliteConnection:
                 conn.close()
 
     def check_location(self) -> None:
-        """Raise StoreMisconfigured if the directory is missing or on a network file system, or the path is a directory."""
+        """Raise StoreMisconfigured unless the path names a file in an existing directory on a local file system."""
         path = Path(self.path)
         if not path.parent.is_dir():
             raise StoreMisconfigured(f"the directory {str(path.parent)!r} of the database does not exist; create it")
