@@ -1,8 +1,5 @@
 """`app.schedules`, which lists and changes periodic tasks while schedulers are running.
 
-An entry is declared, or it was added to the state store. The store has at most one row (`StoredEntry`) for each name. A
-separate run record (`RunRecord`) has the entry's last run and its cursor.
-
 An app that signs or encrypts its messages also protects the rows. A *refused row* is one that cannot be verified or
 decrypted, and a ``refusal`` is the text that says why. `ScheduleStore.verify` puts a substitute in the place of a
 refused row: None if its signature is missing, untrusted or wrong, and the override `PAUSED` if it may be genuine.
@@ -17,7 +14,7 @@ from copy import deepcopy
 from datetime import datetime, timezone
 from typing import Any, Literal
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.model.errors import CeleriacError, CeleriacWarning, EncodeError, ImproperlyConfigured
@@ -36,6 +33,7 @@ from celeriac.beat.store import (
     decode_fields,
     effective_fields,
     encode_fields,
+    entry_name_of,
     fingerprint_of,
     run_key,
 )
@@ -229,8 +227,8 @@ class Schedules:
         self._store.entries.update([name], lambda _name, _row: None)
         self._store.announce_change()
 
-        # `read` also returns the records of other entries. The key of a record begins with its entry's name and "\n".
-        keys = [key for key in self._store.runs.read([name]) if key.partition("\n")[0] == name]
+        # `read` also returns the records of other entries.
+        keys = [key for key in self._store.runs.read([name]) if entry_name_of(key) == name]
         self._store.runs.update(keys, lambda _key, _row: None)
 
     def trigger(self, name: str) -> AsyncResult[Any]:
@@ -460,20 +458,13 @@ class Schedules:
             return EntryInfo(name, source, None, f"periodic task {name!r}: its schedule raised {exc!r}")
 
         next_run_at = coming[0] if coming else None
+        info = EntryInfo(name, source, entry, refusal, next_run_at, overdue_since=overdue)
         if record is None or record.last_run_at is None:
-            return EntryInfo(name, source, entry, refusal, next_run_at, overdue_since=overdue)
+            return info
 
         last_run_at = datetime.fromtimestamp(record.last_run_at, getattr(entry.schedule, "tz", timezone.utc))
-        return EntryInfo(
-            name,
-            source,
-            entry,
-            error=refusal,
-            next_run_at=next_run_at,
-            last_run_at=last_run_at,
-            last_task_id=record.last_task_id,
-            total_run_count=record.count,
-            overdue_since=overdue,
+        return structs.replace(
+            info, last_run_at=last_run_at, last_task_id=record.last_task_id, total_run_count=record.count
         )
 
 

@@ -14,40 +14,29 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
+from msgspec import Struct
+
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.ports import AtomicKvStore, PendingChange, PendingChanges
-from celeriac.beat.store import BucketTable, ScheduleStore
+from celeriac.beat.store import BucketTable, ScheduleStore, entry_name_of
 
 _Row = TypeVar("_Row")
 
 
-class _RowUpdate(Generic[_Row]):
-    """All that a transaction does to one row. It is written at once, so a scheduler never sees a state in between.
+class _RowUpdate(Struct, Generic[_Row], eq=False):
+    """All that a transaction does to one row. It is written at once, so a scheduler never sees a state in between."""
 
-    Args:
-        app: The app.
-        table: The stored table.
-        name: The name of the row.
-        changes: The functions that were given to `BucketTable.update`, in order.
-        row: The result of those functions for the row that the caller saw, or None if they remove the row.
-    """
-
-    def __init__(
-        self,
-        app: AppLike,
-        table: BucketTable[_Row],
-        name: str,
-        changes: tuple[Callable[[str, _Row | None], _Row | None], ...],
-        row: _Row | None,
-    ) -> None:
-        self._app = app
-        self.table = table
-        self.name = name
-        self.changes = changes
-        self.row = row
+    app: AppLike
+    table: BucketTable[_Row]
+    """The stored table."""
+    name: str
+    changes: tuple[Callable[[str, _Row | None], _Row | None], ...]
+    """The functions that were given to `BucketTable.update`, in order."""
+    row: _Row | None
+    """The result of those functions for the row that the caller saw, or None if they remove the row."""
 
     def __call__(self) -> None:
-        self._app._celeriac.producer.await_committed_changes()  # on SQLite, the transaction itself could not wait
+        self.app._celeriac.producer.await_committed_changes()  # on SQLite, the transaction itself could not wait
         self.table.update([self.name], self._change)
 
     def _change(self, name: str, row: _Row | None) -> _Row | None:
@@ -94,7 +83,7 @@ class _TransactionalTable(BucketTable[_Row]):
             earlier_changes = earlier_updates[name].changes if name in earlier_updates else ()
             row = change(name, rows.get(name))
             update = _RowUpdate(self._app, self._stored, name, (*earlier_changes, change), row)
-            entry_name = name.partition("\n")[0]  # a row in the table of runs has a name like "nightly\nshop.report"
+            entry_name = entry_name_of(name)
             # `update` includes the earlier changes of this row. The equal `key` keeps those from being made twice.
             pending.add(PendingChange(f"the change of the periodic task {entry_name!r}", update, key=(self, name)))
 

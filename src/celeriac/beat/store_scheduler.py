@@ -49,6 +49,7 @@ from celeriac.beat.renames import carry_over_pauses
 from celeriac.beat.scheduler import (
     CHECK_MIN_S,
     CLOCK_SKEW_MAX_S,
+    EDITABLE_FIELDS,
     ScheduleEntry,
     Scheduler,
     SchedulingError,
@@ -65,6 +66,7 @@ from celeriac.beat.store import (
     bucket_of,
     cursor_of,
     effective_fields,
+    entry_name_of,
     fingerprint_of,
 )
 from celeriac.beat.ticks import DueRun, overlap_key, tick_id, tick_options
@@ -348,8 +350,8 @@ class StoreScheduler(Scheduler):
         }
         known.update(*self._stored.values())
         records = self.store.runs.read().items()
-        ours = (key for key, record in records if record.declared_by == (self.app.main or ""))
-        self.store.runs.update([key for key in ours if key.partition("\n")[0] not in known], lambda _key, _row: None)
+        ours = (key for key, record in records if record.declared_by == self.store.app_name)
+        self.store.runs.update([key for key in ours if entry_name_of(key) not in known], lambda _key, _row: None)
         self._has_pruned = True
 
     def _expire(self, now: float) -> None:
@@ -829,13 +831,7 @@ class EditableSchedule:
 
 
 def _fields_of(entry: ScheduleEntry) -> dict[str, Any]:
-    return {
-        "task": entry.task,
-        "schedule": entry.schedule,
-        "args": _snapshot(entry.args),
-        "kwargs": _snapshot(entry.kwargs),
-        "options": _snapshot(entry.options),
-    }
+    return {field: _snapshot(getattr(entry, field)) for field in EDITABLE_FIELDS}
 
 
 def _snapshot(value: object) -> object:

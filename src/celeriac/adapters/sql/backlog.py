@@ -44,6 +44,7 @@ from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.lanes import LaneClaims
 from celeriac.adapters.sql.messages import (
+    IS_DUE,
     LOCKS_LANE,
     READY_AGAIN,
     in_state,
@@ -66,7 +67,6 @@ _LATER = sa.case((in_state(DELAYED) & (m.due_at > NOW), m.due_at))
 """The due time of a message that is not due yet, and NULL for any other."""
 _ROWS = sa.select(m.state, m.precedence, m.id, m.queue, m.attempt, m.crashes, m.data, _LATER.label("later_at"))
 _IS_READY = m.state.in_((IN_LANE, READY))
-_IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
 
 
 class SqlBacklog(Backlog):
@@ -106,7 +106,7 @@ class SqlBacklog(Backlog):
 
     def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
         """Return the queues in which one of these tasks is a delayed message of an ordered lane."""
-        rows = self._db.read(_locate_with_work, ids, _LOCKING_LANES)
+        rows = self._db.read(_locate, ids, _LOCKING_LANES)
         return sorted({row.queue for row in rows if row.state == DELAYED and row.precedence == ORDERED_PRECEDENCE})
 
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
@@ -150,7 +150,7 @@ def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Po
     stored, precedence, key = start
     # The scan goes on in the cursor's state: the rest of its precedence, then the later precedences. The later states
     # follow. A delayed row that is due counts as ready.
-    first = _IS_DUE if stored == DELAYED and state == "ready" else in_state(stored)
+    first = IS_DUE if stored == DELAYED and state == "ready" else in_state(stored)
     precedence = int(min(max(precedence, 0), ORDERED_PRECEDENCE))
     ranges: list[Any] = [first & (m.precedence == precedence) & (key < POSITION), first & (m.precedence > precedence)]
     if state != "delayed":
@@ -214,28 +214,27 @@ def _replace(conn: sa.Connection, queue: str, rows: Sequence[Row], state: int) -
     notify(conn, notifications_of(row | {"state": state} for row in rows))
 
 
-def locate(conn: sa.Connection, ids: Sequence[str]) -> list[Any]:
-    """Return where the messages of these tasks are. No other column is named, so that only the index of ids is read."""
-    query = sa.select(m.task_id, m.queue, m.state, m.precedence, m.id)
-    return [row for some in batched(ids, BATCH_ROWS) for row in conn.execute(query.where(m.task_id.in_(some)))]
-
-
 _POSITIONS = sa.select(m.runs_for, m.queue, m.state, m.precedence, m.id).limit(DELAYED_SEARCH_MAX)
 _DUE_NEXT = _POSITIONS.where(in_state(DELAYED), m.due_at > NOW).order_by(m.due_at).subquery()
 _LOCKING_LANES = _POSITIONS.where(m.locked_lane.is_not(None)).order_by(m.locked_lane).subquery()
 """The messages that hold an ordered lane, which means that the lane's other messages have to wait for them."""
 
 
-def _locate_with_work(conn: sa.Connection, ids: Sequence[str], candidates: Any) -> list[Any]:
-    """Do as `locate`, and add the messages that run in the name of these tasks.
+def _locate(conn: sa.Connection, ids: Sequence[str], candidates: Any) -> list[Any]:
+    """Return where the messages of these tasks are, and those that run in their name.
 
-    The column ``runs_for`` has no index, so these are looked for only among `candidates`, a subquery with a limit.
+    The column ``runs_for`` has no index, so the latter are looked for only among `candidates`, a subquery with a limit.
     """
     wanted = set(ids)
     # The server only tests for a beginning that all of the ids share. The exact comparison follows in Python.
     has_text = candidates.c.runs_for.contains(text_in_all(ids).decode())
     rows = conn.execute(sa.select(candidates).where(has_text)).all()
-    return [*locate(conn, ids), *(row for row in rows if not wanted.isdisjoint(decode_ancestors([row.runs_for])))]
+    in_their_name = [row for row in rows if not wanted.isdisjoint(decode_ancestors([row.runs_for]))]
+
+    # The condition names no other column, so that only the index of ids is read.
+    query = sa.select(m.task_id, m.queue, m.state, m.precedence, m.id)
+    own = [row for some in batched(ids, BATCH_ROWS) for row in conn.execute(query.where(m.task_id.in_(some)))]
+    return own + in_their_name
 
 
 def _seek(conn: sa.Connection, queue: str, state: WaitingState, task_id: str) -> str | None:
@@ -254,7 +253,7 @@ def _seek_delayed(conn: sa.Connection, ids: Sequence[str]) -> list[tuple[str, st
     """
     starts = {
         (row.queue, row.precedence, row.id - row.id % SEEK_RANGE)
-        for row in _locate_with_work(conn, ids, _DUE_NEXT)
+        for row in _locate(conn, ids, _DUE_NEXT)
         if row.state == DELAYED
     }
     return [(queue, encode_cursor(DELAYED, precedence, max(0, key - 1))) for queue, precedence, key in sorted(starts)]
@@ -272,7 +271,7 @@ def _sample(conn: sa.Connection, queue: str, state: WaitingState, size: int, tot
     if span <= total * _PROBES_PER_ROW_MAX:
         keys = [low + index for index in spread(span, size * span // total)]
     else:
-        where = in_state(DELAYED) & (m.due_at > NOW) if state == "delayed" else _IS_READY | _IS_DUE
+        where = in_state(DELAYED) & (m.due_at > NOW) if state == "delayed" else _IS_READY | IS_DUE
         number = sa.func.row_number().over(order_by=m.id).label("number")
         numbered = sa.select(m.id, number).where(where, m.queue == queue).subquery()
         wanted = [index + 1 for index in spread(total, size)]
@@ -285,7 +284,7 @@ def _sample(conn: sa.Connection, queue: str, state: WaitingState, size: int, tot
 
 _IN_QUEUE = sa.select(m.id).where(m.queue == sa.bindparam("source")).limit(1)
 _FIRST_IDS = sa.select(
-    _IN_QUEUE.where(_IS_DUE).order_by(m.due_at).scalar_subquery(),
+    _IN_QUEUE.where(IS_DUE).order_by(m.due_at).scalar_subquery(),
     *(
         _IN_QUEUE.where(in_state(state), m.precedence == level).order_by(POSITION).scalar_subquery()
         for state in (READY, IN_LANE)
@@ -333,7 +332,7 @@ _INTERNAL_READ_MAX = 64
 def _next_in_state(query: Query, state: int) -> Query:
     """Restrict a query to the messages of a state that can be delivered, in the order of an index."""
     if state == DELAYED:
-        return query.where(_IS_DUE).order_by(m.due_at)
+        return query.where(IS_DUE).order_by(m.due_at)
     return query.where(in_state(state)).order_by(m.precedence, POSITION)
 
 

@@ -1,7 +1,7 @@
 """Counting the messages of queues, by their states.
 
 All counts of one queue come from one statement, so that a message that changes its state meanwhile is counted once. A
-message whose row is still DELAYED although its time has come is reported as ready, not as delayed.
+message that `IS_DUE` is reported as ready, not as delayed.
 """
 
 from __future__ import annotations
@@ -18,11 +18,9 @@ from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.backlog import make_depth
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL
 from celeriac.adapters.sql.failures import FAILED_BY_QUEUE
-from celeriac.adapters.sql.messages import IN_ANY_QUEUE, in_state, m
+from celeriac.adapters.sql.messages import IN_ANY_QUEUE, IS_DUE, in_state, m
 from celeriac.adapters.sql.schema import CLAIMED, DEAD, DELAYED, FAILED, IN_LANE, PARKED, READY, paused_queue
 
-IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
-"""Such a message counts as ready, although only a consumer changes its state."""
 _STATES = {
     IN_LANE: "in_lanes",
     READY: "ready",

@@ -195,6 +195,8 @@ def in_state(state: int) -> sa.ColumnElement[bool]:
     return m.state == sa.literal_column(str(state))
 
 
+IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
+"""The condition that a delayed message's time has come. It counts as ready, although only a consumer promotes it."""
 READY_AGAIN = sa.case((m.lane.is_(None), READY), else_=IN_LANE)
 """The state in which a stored message is ready."""
 IN_ANY_QUEUE = m.queue >= sa.literal_column("''")
@@ -306,7 +308,7 @@ def _all_or_error(delete: sa.Delete) -> sa.Select[Any]:
 class Messages:
     """The statements that differ between databases or that every task passes through."""
 
-    def __init__(self, db: Database, ordered_priority: Priority = None) -> None:
+    def __init__(self, db: Database, ordered_priority: Priority) -> None:
         self.claims_in_one_statement = db.family == POSTGRESQL
         """True on PostgreSQL. It also selects the other statements that only PostgreSQL has."""
         self.bounds = ScanBounds(db)

@@ -7,13 +7,8 @@ immediately and removed a few rows per write and by each sweep.
 When a chord completes, `_RESULTS` is appended to the id of its row, and that row expires together with the results. A
 new row under the original id remembers which task completed the chord.
 
-A chord that has all its results becomes resumable if one of them is a failure that can be retried: it keeps the results
-for that retry. That adds one to the chord's size, so that no further result completes it. Retrying a task withdraws its
-failure from the count, and the chord reopens when no failure is left.
-
-The storage of resumable chords has to be bounded. Each is therefore written to a log with an offset, which is the
-running total of the bytes of the results of all entries so far. Once the total is `FailureLimits.bytes_max` past the
-offset of a chord, that chord is dropped. The log is stored as if it were a chord, with the id `RESUMABLE_LOG_ID`.
+`celeriac.adapters.base.chords` explains how a failed chord becomes resumable, and the log that bounds the storage of
+such chords. That log is stored as if it were a chord, with the id `RESUMABLE_LOG_ID`.
 
 Besides the header tasks, the table ``chord_part`` has *chord marks*. These are rows for bookkeeping, which have no
 ``entry`` and put the other columns to different uses:
@@ -39,13 +34,7 @@ from msgspec.structs import replace
 from celeriac._core.model.ports import ChordStore
 from celeriac._core.model.ports.transfer import StoredChord
 from celeriac._core.model.runs.progress import Progress
-from celeriac._core.model.workflows.chords import (
-    KEEP_S_DEFAULT,
-    ChordFailures,
-    ChordHeader,
-    CompletedHeader,
-    HeaderResult,
-)
+from celeriac._core.model.workflows.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.adapters.base.chords import (
     COMPLETED_CHORD_TTL_S,
     DROPS_MAX,
@@ -62,11 +51,9 @@ from celeriac.adapters.base.chords import (
     stored_result,
 )
 from celeriac.adapters.sqlite.driver import ClockedConnection
-from celeriac.adapters.sqlite.kv import ALIVE, Clocks, clocks
+from celeriac.adapters.sqlite.kv import ALIVE, REMOVE_WITH_EACH_WRITE, Clocks, clocks
 from celeriac.adapters.sqlite.store import StoreHandle
 
-# Each write removes more expired rows than it can add, so that they never accumulate.
-_REMOVE_WITH_EACH_WRITE = 4
 _LIFE = "expires_at=:wall + :ttl, expires_monotonic=:mono + :ttl, boot_id=:boot"
 # `size` is the registered size of the header. `extra_size` counts the tasks that were added later, and one if it is
 # resumable.
@@ -104,7 +91,7 @@ _MARK = "insert into chord_part(chord, task_id, position) values(:key, :mark, :p
 _UNMARK = "delete from chord_part where chord=:key and task_id=:mark"
 # The marks with the prefix `:mark`. A prefix ends with a space, and "!" is the next character.
 _MARKS = "from chord_part where chord=:key and task_id>=:mark and task_id<rtrim(:mark) || '!'"
-_KEEP_S = f"select coalesce(max(coalesce(position, {KEEP_S_DEFAULT})), 0) {_MARKS}"
+_KEEP_S = f"select coalesce(max(position), 0) {_MARKS}"
 _SET_LIFE = f"update chord set {_LIFE} where key=:key"  # noqa: S608
 # The oldest marks in the log of resumable chords, up to an offset.
 _DISPLACED = "select task_id, position from chord_part where chord=? and task_id<=? order by task_id limit ?"
@@ -329,7 +316,7 @@ def _add_results(conn: ClockedConnection, parts: Sequence[HeaderResult]) -> list
             refused.append(part.task_id)
 
     conn.execute(_COUNT, {"key": row.key, "added": added})
-    remove_expired(conn, now, _REMOVE_WITH_EACH_WRITE * len(parts))
+    remove_expired(conn, now, REMOVE_WITH_EACH_WRITE * len(parts))
     return refused
 
 
@@ -442,7 +429,7 @@ def any_expired(conn: ClockedConnection) -> bool:
     return conn.execute(_EXPIRED, clocks(conn)).fetchone() is not None
 
 
-def remove_expired(conn: ClockedConnection, now: Clocks, many: int = _REMOVE_WITH_EACH_WRITE) -> bool:
+def remove_expired(conn: ClockedConnection, now: Clocks, many: int = REMOVE_WITH_EACH_WRITE) -> bool:
     """Delete a few header results of one expired chord, and the chord once none are left. Return whether there was one."""
     expired = conn.execute(_EXPIRED, now).fetchone()
     if expired is not None and conn.execute(_REMOVE, {"key": expired[0], "many": many}).rowcount < many:
