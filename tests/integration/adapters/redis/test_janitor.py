@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -11,6 +12,7 @@ from redis.exceptions import OutOfMemoryError
 
 from celeriac._core.model.message import Message
 from celeriac._core.wire.envelope import encode_envelope, list_level
+from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.redis import overdue, sweep
 from celeriac.adapters.redis.admin import RedisAdmin
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -118,6 +120,12 @@ def store(redis_server, redis_url, monkeypatch):
         made.line.close()
 
 
+@pytest.fixture
+def proxied_line(proxy):
+    with closing(SharedRedisConnection(RedisAddress.parse(f"redis://{proxy.host}:{proxy.port}/0", {}))) as line:
+        yield line
+
+
 # ---------------------------------------------------------------- whose turn it is
 
 
@@ -157,6 +165,18 @@ def test_only_a_single_idle_worker_with_nothing_due_rests_between_sweeps(store, 
     assert store.client.exists(store.keys.janitor) == (reason is not None)
 
 
+def test_a_janitor_with_lanes_to_check_does_not_rest(store, open_broker, monkeypatch):
+    monkeypatch.setattr(sweep, "_REST_S", 600)
+    open_broker().publish([Message("a", "t", "q", b"{}", b"[]", lane="fair:a")])
+    janitor = store.janitor(lease_s=1000)
+    store.owner("me", ended_s=-1000)
+    janitor.sweep(is_idle=True)
+
+    store.client.delete(store.keys.janitor)
+    janitor.sweep(is_idle=True)
+    assert store.client.exists(store.keys.janitor)
+
+
 def test_a_rest_is_shorter_than_a_lease_and_does_not_count_as_an_outage(store, monkeypatch):
     monkeypatch.setattr(sweep, "_REST_S", 600)
     janitor = store.janitor(lease_s=100)
@@ -184,6 +204,13 @@ def test_a_janitor_that_died_is_replaced_when_its_term_is_over(store):
     store.owner("other", ["a"])
     eventually(successor.sweep, 5, "the heir takes over")
     assert successor.is_janitor
+
+
+def test_a_term_outlasts_the_next_pause_but_not_a_long_lease(store):
+    janitor = store.janitor(lease_s=1000)
+    janitor.sweep()
+    pause_s = janitor.next_sweep_s()
+    assert pause_s < store.client.pttl(store.keys.janitor) / 1000 <= pause_s + sweep._TERM_EXTRA_S
 
 
 def test_a_sweeper_that_is_not_the_janitor_rarely_contacts_the_server(store, monkeypatch):
@@ -237,6 +264,18 @@ def test_a_sweep_that_has_found_work_is_soon_followed_by_another(store):
     assert janitor.next_sweep_s() == 2
 
 
+def test_a_sweep_that_has_not_reached_the_server_is_soon_followed_by_another(store, proxy, proxied_line):
+    janitor = store.janitor(line=proxied_line)
+    janitor.sweep()
+    assert janitor.next_sweep_s() == 2
+
+    proxy.refuse()
+    proxy.reset()
+    with pytest.raises(StoreUnavailable):
+        janitor.sweep()
+    assert janitor.next_sweep_s() == 0.5
+
+
 def test_pauses_and_rests_are_short_where_another_server_can_take_over(store):
     address = RedisAddress.parse(f"{store.url};redis://127.0.0.1:1/0", {})
     with closing(SharedRedisConnection(address)) as line:
@@ -258,6 +297,20 @@ def test_no_lease_ends_after_a_time_without_sweeps_unless_the_process_is_new(sto
     assert janitor.sweep() == (1 if is_new else 0)
 
 
+def test_half_a_lease_without_sweeps_is_an_outage_after_which_owners_have_one_lease_to_renew(store):
+    janitor = store.janitor(lease_s=1000)
+    janitor.sweep()
+    assert 400 < store.client.ttl("celeriac:1:swept") <= 500
+
+    store.client.delete("celeriac:1:swept")
+    store.owner("silent", ["a"])
+    assert janitor.sweep() == 0
+    assert 900 < store.client.ttl("celeriac:1:grace") <= 1000
+
+    store.client.delete("celeriac:1:grace")
+    assert janitor.sweep() == 1
+
+
 def test_a_short_lease_does_not_make_every_pause_an_outage(store, monkeypatch):
     monkeypatch.setattr(sweep, "_OUTAGE_MIN_S", 600)
     store.janitor(lease_s=0.2).sweep()
@@ -273,6 +326,23 @@ def test_a_consumer_without_a_node_sweeps_only_when_its_interval_has_passed(stor
     assert janitor.sweep_if_due() == 0
     monkeypatch.setattr(sweep, "_SWEEP_IN_TAKE_EACH_S", -1)
     assert janitor.sweep_if_due() == 1
+
+
+def test_a_waiting_take_recovers_the_claims_of_a_dead_owner_without_a_node(store, open_broker):
+    broker = open_broker(lease_s=1000)
+    store.owner("dead", ["a"])
+    assert [each.message.id for each in broker.take(["q"], 1, 30.0)] == ["a"]
+
+
+def test_a_take_that_does_not_wait_recovers_the_claims_of_its_own_expired_lease(store, open_broker):
+    broker = open_broker(lease_s=1000)
+    store.push("a")
+    assert broker.take(["q"], 1, 0.0)
+    (owner,) = store.client.zrange(store.keys.leases, 0, -1)
+    store.client.zadd(store.keys.leases, {owner: time.time() - 1})
+
+    (again,) = eventually(lambda: broker.take(["q"], 1, 0.0))
+    assert (again.message.id, again.redelivered) == ("a", True)
 
 
 def test_dead_letters_are_checked_rarely_unless_the_last_check_has_removed_some(store, monkeypatch):
@@ -323,6 +393,17 @@ def test_a_sweep_removes_a_limited_number_of_reply_lists(store):
     assert store.client.zcard(store.keys.replies) == 50
 
 
+def test_a_sweep_checks_a_limited_number_of_lanes_and_the_next_one_goes_on(store, open_broker):
+    open_broker().publish([Message(f"m{n}", "t", "q", b"{}", b"[]", lane=f"l{n}", ordered=True) for n in range(250)])
+    lanes = store.keys.lanes("q")
+    store.client.delete(lanes.ready)  # every lane has lost its message, so each one that is checked is removed
+
+    janitor = store.janitor()
+    for left in (150, 50, 0):
+        janitor.sweep()
+        assert store.client.zcard(lanes.entries) == left
+
+
 def test_a_part_of_a_sweep_that_fails_does_not_stop_the_others(store):
     store.celery_claim("a", 4000)
     store.client.set("unacked", "no hash")
@@ -365,6 +446,18 @@ def test_after_the_second_crash_a_message_pauses_for_a_moment(store):
     store.janitor().sweep()
     (later,) = store.admin.peek("q", 10, "delayed")
     assert (later.message.id, later.crashes, later.attempt) == ("a", 2, 2)
+
+
+@pytest.mark.parametrize(("crashes", "is_delayed"), [(1, False), (2, True), (3, False)])
+def test_only_the_second_crash_delays_a_message(store, monkeypatch, crashes, is_delayed):
+    monkeypatch.setattr(sweep, "_PAUSE_AFTER_CRASH_S", 600)
+    raw = store.envelope("a").replace(b"[1, null, 0, 0, 0]", b"[1, null, %d, %d, 0]" % (crashes - 1, crashes - 1))
+    store.owner("dead", ["x"], running=[1])
+    store.client.hset("unacked", claim_tag("dead", 1, 0, "q"), b"[" + raw + b',"","q"]')
+    store.janitor().sweep()
+
+    (view,) = store.admin.peek("q", 10)
+    assert (view.crashes, view.state) == (crashes, "delayed" if is_delayed else "ready")
 
 
 def test_inbox_messages_of_a_dead_owner_return_uncounted_behind_its_claims(store):
@@ -519,6 +612,27 @@ def test_nothing_is_restored_while_another_process_holds_celerys_mutex(store):
     assert store.janitor().sweep() == 0
     assert store.client.get("unacked_mutex") == b"a worker of Celery"
     assert store.client.hkeys("unacked") == [b"tag-of-a"]
+
+
+@pytest.mark.parametrize("meanwhile", ["the mutex is lost", "it is acknowledged", "it is claimed again"])
+def test_an_overdue_claim_is_not_restored_after_a_change_since_its_listing(store, proxy, proxied_line, meanwhile):
+    restorer = Restorer(proxied_line, store.keys, 3600.0)
+    restorer.restore(time.monotonic() + 60)  # connects, and loads the script that lists claims
+    store.celery_claim("a", 4000)
+
+    proxy.stall("to_client")
+    with ThreadPoolExecutor(1) as thread:
+        restored = thread.submit(restorer.restore, time.monotonic() + 60)
+        eventually(lambda: store.client.exists("unacked_mutex"))
+        if meanwhile == "the mutex is lost":
+            store.client.set("unacked_mutex", "a worker of Celery")
+        elif meanwhile == "it is acknowledged":
+            store.client.delete("unacked", "unacked_index")
+        else:
+            store.celery_claim("a", 0)
+        proxy.heal()
+        assert restored.result() == 0
+    assert store.ids() == []
 
 
 def test_a_restored_message_goes_to_the_list_of_its_priority(store):
