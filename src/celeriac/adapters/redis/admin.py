@@ -30,7 +30,6 @@ from celeriac._core.wire.envelope import decode_envelope
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
-from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import FailureKeys, RedisDeadLetters
 from celeriac.adapters.redis.exchanges import RedisBindings, scan_bindings
 from celeriac.adapters.redis.keys import RedisKeys
@@ -125,8 +124,8 @@ class RedisAdmin(BrokerAdmin):
     def _maybe_ready(self, names: Sequence[str]) -> list[str]:
         """Return the queues that may have ready messages, with two commands for each."""
         keys = self._keys
-        stored = self._run([("EXISTS", keys.lanes(name).ready, *keys.lists_of(name)) for name in names])
-        due = self._run([("ZCOUNT", keys.due(name), "-inf", time.time()) for name in names])
+        stored = self._shared.call_many([("EXISTS", keys.lanes(name).ready, *keys.lists_of(name)) for name in names])
+        due = self._shared.call_many([("ZCOUNT", keys.due(name), "-inf", time.time()) for name in names])
         return [name for name, *found in zip(names, stored, due, strict=True) if any(found)]
 
     def _depth(self, names: Sequence[str], limits: CountLimits | None) -> list[Depth]:
@@ -135,7 +134,7 @@ class RedisAdmin(BrokerAdmin):
 
         keys = self._keys
         levels = self._keys.levels
-        counted = self._run(
+        counted = self._shared.call_many(
             [script("depth").command([keys.own_prefix, keys.prefix], [name, keys.sep, *levels]) for name in names]
         )
 
@@ -229,10 +228,6 @@ class RedisAdmin(BrokerAdmin):
         return [_text(task_id) for task_id in self._shared.call("ZRANGE", self._keys.cancelled, -limit, -1)]
 
     # ---------------------------------------------------------------- internals
-
-    def _run(self, commands: Sequence[Command]) -> list[Any]:
-        """Run commands in one round trip and raise the first error."""
-        return check_replies(self._shared.run(commands))
 
     def own_queues(self) -> list[str]:
         """Return the queues that Celeriac has used."""
@@ -371,7 +366,7 @@ class RedisAdmin(BrokerAdmin):
         ]
 
         lists = keys.lists_of(queue)
-        lengths = self._run([("LLEN", key) for key in lists])
+        lengths = self._shared.call_many([("LLEN", key) for key in lists])
         for key, length in zip(lists, lengths, strict=True):
             for first, last in _index_ranges(length, max(SCANNED_MAX, limit)):
                 _, *raws = self._shared.eval(script("find_delayed"), [key], [first, last, limit])

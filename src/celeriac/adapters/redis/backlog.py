@@ -44,7 +44,6 @@ from celeriac.adapters.base.backlog import (
     spread,
     text_in_all,
 )
-from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
@@ -170,7 +169,7 @@ class RedisBacklog(Backlog):
             return f"lanes,{entry[:-1].hex()}"  # a prefix sorts shortly before the entry
 
         lists = self._keys.lists_of(queue)
-        lengths = self._run([("LLEN", key) for key in lists])
+        lengths = self._shared.call_many([("LLEN", key) for key in lists])
         at = created_at(task_id)
         part = lengths.index(max(lengths))
         if at is None or not lengths[part]:
@@ -192,7 +191,7 @@ class RedisBacklog(Backlog):
         keys = self._keys
         text = text_in_all(ids)
         queues = sorted(name.decode("utf-8", "replace") for name in self._shared.call("SMEMBERS", keys.queues))
-        in_use = self._run([("EXISTS", keys.due(queue), *keys.lists_of(queue)) for queue in queues])
+        in_use = self._shared.call_many([("EXISTS", keys.due(queue), *keys.lists_of(queue)) for queue in queues])
         return [
             (queue, encode_cursor(*cursor))
             for queue in compress(queues, in_use)
@@ -201,14 +200,14 @@ class RedisBacklog(Backlog):
 
     def _search_lists(self, queue: str, text: bytes) -> Iterator[_Cursor]:
         lists = self._keys.lists_of(queue)
-        lengths = self._run([("LLEN", key) for key in lists])
+        lengths = self._shared.call_many([("LLEN", key) for key in lists])
         for part, (key, length) in enumerate(zip(lists, lengths, strict=True), 1):
             for position in self._search(key, "list", range(length)[-_NEWEST_SEARCHED:], text):
                 yield _Cursor(part, max(0, position - _SLACK))
 
     def _search_due_set(self, queue: str, text: bytes) -> Iterator[_Cursor]:
         key = self._keys.due(queue)
-        due_count, size = self._run([("ZCOUNT", key, "-inf", self._shared.server_time()), ("ZCARD", key)])
+        due_count, size = self._shared.call_many([("ZCOUNT", key, "-inf", self._shared.server_time()), ("ZCARD", key)])
         for score, digits in self._search(key, "due", range(due_count, size)[:DELAYED_SEARCH_MAX], text):
             yield _Cursor(0, float(score), max(0, int(digits, 16) - 1))
 
@@ -231,7 +230,7 @@ class RedisBacklog(Backlog):
         now = self._shared.server_time()
         lists = self._keys.lists_of(queue)
         sizes: list[Command] = [*(("LLEN", key) for key in lists), ("ZCARD", self._keys.lanes(queue).entries)]
-        is_due, in_set, *lengths = self._run([("ZCOUNT", due, "-inf", now), ("ZCARD", due), *sizes])
+        is_due, in_set, *lengths = self._shared.call_many([("ZCOUNT", due, "-inf", now), ("ZCARD", due), *sizes])
 
         first, last = (0, is_due) if state == "ready" else (is_due, in_set)
         # The parts are the due set, then each list, and last the lanes. Each gets its share of the sample.
@@ -244,7 +243,7 @@ class RedisBacklog(Backlog):
                 reads: list[Command] = [
                     ("ZRANGE", due, first + i, first + i, "WITHSCORES") for i in spread(count, share)
                 ]
-                entries += [each for reply in self._run(reads) for each in _due_entries(queue, reply, now)]
+                entries += [each for reply in self._shared.call_many(reads) for each in _due_entries(queue, reply, now)]
                 continue
 
             if part > len(lists):
@@ -256,7 +255,7 @@ class RedisBacklog(Backlog):
                 ("LRANGE", lists[part - 1], i * run, (i + 1) * run - 1) for i in spread(count // run, share // run)
             ]
             # Deep reads go one at a time, so that the server can serve other clients in between.
-            replies = [self._shared.call(*read) for read in reads] if run > 1 else self._run(reads)
+            replies = [self._shared.call(*read) for read in reads] if run > 1 else self._shared.call_many(reads)
             entries += self._list_entries(queue, _Cursor(part), [raw for reply in replies for raw in reply], now)
         return [each.view for each in entries if each.is_task_in(state)]
 
@@ -267,7 +266,7 @@ class RedisBacklog(Backlog):
         lists = self._keys.lists_of(queue)
         reads: list[Command] = [("LINDEX", key, -1) for key in lists]
         reads += [("ZRANGE", self._keys.due(queue), 0, 0, "WITHSCORES"), ("EXISTS", self._keys.lanes(queue).ready)]
-        *firsts, due, has_lanes = self._run(reads)
+        *firsts, due, has_lanes = self._shared.call_many(reads)
 
         found = [each.view for each in _due_entries(queue, due, now) if each.view.state == "ready"]
         for key, first in zip(lists, firsts, strict=True):
@@ -289,7 +288,9 @@ class RedisBacklog(Backlog):
             queue: (keys.due(queue), keys.lanes(queue).entries, keys.lanes(queue).ready, *keys.lists_of(queue))
             for queue in queues
         }
-        filled = list(compress(keys_by_queue, self._run([("EXISTS", *each) for each in keys_by_queue.values()])))
+        filled = list(
+            compress(keys_by_queue, self._shared.call_many([("EXISTS", *each) for each in keys_by_queue.values()]))
+        )
         texts: set[bytes] = set()
         for queue in filled:  # one request each, so that the server serves others in between
             sizes = limit_per_queue(limit, len(filled)), LOOK_BYTES_MAX, len(keys.levels)
@@ -319,9 +320,6 @@ class RedisBacklog(Backlog):
         return QueueMeasure(
             waiting, sum(counts) if any(marks) and -1 not in counts else None, [last for _, last, _ in lists]
         )
-
-    def _run(self, commands: Sequence[Command]) -> list[Any]:
-        return check_replies(self._shared.run(commands)) if commands else []
 
     def _list(self, queue: str, cursor: _Cursor) -> str:
         return self._keys.list_of(queue, self._keys.levels[cursor.part - 1])
@@ -438,7 +436,7 @@ class RedisBacklog(Backlog):
 
         for target in {new.queue for _, new in chosen if new != "delete"} - {queue}:
             keys.check(target)
-            self._run([keys.even_when_full(*command) for command in keys.declaration(target)])
+            self._shared.call_many([keys.even_when_full(*command) for command in keys.declaration(target)])
 
         positions = self._shared.eval_write(script("change_waiting"), [keys.own_prefix, source], arguments)
         return [chosen[position][0].view for position in positions]

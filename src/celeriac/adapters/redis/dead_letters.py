@@ -21,7 +21,6 @@ from celeriac._core.wire.envelope import decode_envelope
 from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.base.records import record_of
-from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.keys import RedisKeys
@@ -92,8 +91,7 @@ class RedisDeadLetters:
         own_prefix = self._keys.own_prefix
         sets = [f"{own_prefix}{kind}:{queue}" for queue in queues for kind in ("dead", "parked")]
         numbered: list[tuple[float, bytes]] = []
-        replies = self._shared.run([("ZREVRANGE", name, 0, limit - 1, "WITHSCORES") for name in sets])
-        for response in check_replies(replies):
+        for response in self._shared.call_many([("ZREVRANGE", name, 0, limit - 1, "WITHSCORES") for name in sets]):
             numbered += [(float(at), number) for number, at in zip(response[::2], response[1::2], strict=True)]
         numbered.sort(reverse=True)
         del numbered[limit:]
@@ -179,9 +177,9 @@ def read_letters(
     for some in batched(numbered, IDS_MAX):
         numbers = [number for _, number in some]
         # The metadata first: a letter that is removed in between is then missing, instead of lacking its metadata.
-        replies = shared.run([("HMGET", own_prefix + name, *numbers) for name in ("index:metadata", "dead-letters")])
+        reads = [("HMGET", own_prefix + name, *numbers) for name in ("index:metadata", "dead-letters")]
 
-        for (at, _), indexed, text in zip(some, *check_replies(replies), strict=True):
+        for (at, _), indexed, text in zip(some, *shared.call_many(reads), strict=True):
             letter = None if text is None else parse_dead_letter(text, at)
             if letter is not None and (metadata := parse_metadata(indexed)):
                 error = base.decode_error(metadata.error.encode())

@@ -30,7 +30,6 @@ from celeriac._core.wire.bindings import StoredBinding, decode_binding, encode_b
 from celeriac._core.wire.envelope import encode_envelope
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
 from celeriac.adapters.redis.bus import RedisBus
-from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.diagnostics import log_refused_write
@@ -50,7 +49,7 @@ def scan_bindings(shared: SharedRedisConnection, keys: RedisKeys, scan_s: float)
 
     for names in shared.scan(f"{escape_glob(begin)}*", _SCAN_COUNT, "TYPE", "set"):
         wanted = [name for name in names if not name.endswith(_CONTROL_EXCHANGES)]
-        replies = check_replies(shared.run([("SMEMBERS", name) for name in wanted])) if wanted else ()
+        replies = shared.call_many([("SMEMBERS", name) for name in wanted])
         for name, members in zip(wanted, replies, strict=True):
             exchange = name.decode("utf-8", "replace").removeprefix(begin)
             for member in members:
@@ -235,7 +234,7 @@ class RedisExchanges(Topology):
         """Raise `StoreRejected` if the queue name is reserved or one of its keys is not a list."""
         self._keys.check(queue)
         lists = self._keys.lists_of(queue)
-        for key, kind in zip(lists, check_replies(self._shared.run([("TYPE", key) for key in lists])), strict=True):
+        for key, kind in zip(lists, self._shared.call_many([("TYPE", key) for key in lists]), strict=True):
             if kind not in {b"list", b"none"}:
                 raise StoreRejected(
                     f"queue={queue[:80]!r}: the key {key[-80:]!r} on the Redis server is not a list ({kind.decode()}); "

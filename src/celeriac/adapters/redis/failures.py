@@ -10,7 +10,6 @@ from celeriac._core.model.ports import FailureStore
 from celeriac._core.model.stores.failures import FailureGroup, FailureLimits, FailureTotals
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base import failures as base
-from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.dead_letters import IDS_MAX, parse_metadata, read_letters
@@ -42,7 +41,7 @@ class RedisFailures(base.BaseFailureStore, FailureStore):
             return frozenset()
 
         commands = [("ZMSCORE", self._cancelled, *ids), ("HMGET", self._cancelled_at, *ids)]
-        scores, times = check_replies(self._shared.run(commands))
+        scores, times = self._shared.call_many(commands)
         rows = zip(ids, scores, times, strict=True)
         revoked_at = {task_id: float(at or "inf") for task_id, score, at in rows if score is not None}
         return revoked_among(messages, revoked_at)
@@ -50,7 +49,7 @@ class RedisFailures(base.BaseFailureStore, FailureStore):
     def totals(self) -> FailureTotals:
         """Return the number and size of the failures, and how many were dropped."""
         commands = [("ZCARD", f"{self._own}index:failed"), ("HMGET", f"{self._own}index:totals", "bytes", "dropped")]
-        count, (size_bytes, dropped) = check_replies(self._shared.run(commands))
+        count, (size_bytes, dropped) = self._shared.call_many(commands)
         return FailureTotals(count, int(size_bytes or 0), int(dropped or 0))
 
     def trim(self, limits: FailureLimits) -> tuple[int, int]:
@@ -71,13 +70,13 @@ class RedisFailures(base.BaseFailureStore, FailureStore):
         self, group: str | None, low: int, high: int, limit: int, oldest_first: bool
     ) -> list[tuple[int, DeadLetter | None]]:
         command, start, stop = ("ZRANGEBYSCORE", low, high) if oldest_first else ("ZREVRANGEBYSCORE", high, low)
-        replies = self._shared.run(
+        replies = self._shared.call_many(
             [
                 (command, f"{self._own}index:{name}", start, stop, "WITHSCORES", "LIMIT", 0, limit)
                 for name in (("failed", "dead") if group is None else (f"group:{group}",))
             ]
         )
-        flat = [each for reply in check_replies(replies) for each in reply]
+        flat = [each for reply in replies for each in reply]
         numbered = sorted(zip(map(float, flat[1::2]), flat[::2], strict=True), reverse=not oldest_first)[:limit]
         letters = read_letters(self._shared, self._own, numbered)
         return [(int(position), letter) for (position, _), letter in zip(numbered, letters, strict=True)]

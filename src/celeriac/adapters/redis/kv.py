@@ -47,7 +47,7 @@ class RedisKv(AtomicKvStore):
         """Return the values of `keys` in order, with None for missing ones."""
         if not keys:
             return []
-        replies = check_replies(self._connection.shared.run(self._in_chunks(b"MGET", keys)))
+        replies = self._connection.shared.call_many(self._in_chunks(b"MGET", keys))
         return [value for values in replies for value in values]
 
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:

@@ -34,7 +34,6 @@ from celeriac._core.wire.envelope import (
     with_lane_entry,
 )
 from celeriac.adapters.base.lanes import check_lane_names
-from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
@@ -234,7 +233,7 @@ class RedisLanes(Lanes):
         return self._found(queue, [("ZRANGE", self._keys.lanes(queue).entries, rank, rank) for rank in ranks])
 
     def _found(self, queue: str, reads: Sequence[Command]) -> list[Stored]:
-        replies = [reply for some in batched(reads, _CHUNK) for reply in check_replies(self._shared.run(some))]
+        replies = [reply for some in batched(reads, _CHUNK) for reply in self._shared.call_many(some)]
         return self._fetch(queue, [entry for reply in replies for entry in reply])
 
     def _fetch(self, queue: str, entries: Sequence[bytes]) -> list[Stored]:

@@ -15,7 +15,6 @@ from celeriac._core.limits.lanes import LIMIT
 from celeriac._core.model.message import Message, PeekedMessage
 from celeriac._core.model.ports.broker import WorkTest
 from celeriac._core.wire.envelope import decode_envelope
-from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.keys import RedisKeys
@@ -53,7 +52,7 @@ class WorkSearch:
             ("EXISTS", keys.due(queue), keys.lanes(queue).ready, keys.high(queue)),
             *(("EXISTS", key) for key in lower_lists),
         ]
-        is_paused, has_stored, *has_lower = check_replies(self._shared.run(reads, self._timeout_s))
+        is_paused, has_stored, *has_lower = self._shared.call_many(reads, self._timeout_s)
         if is_paused:
             return
 
@@ -96,7 +95,7 @@ class WorkSearch:
             # A member is "<16 hex digits> <level> <envelope>".
             messages = [decode_envelope(member.split(b" ", 2)[-1], queue).message for member in members]
             reads = [("ZSCORE", self._keys.cancelled, message.id.encode(errors="replace")) for message in messages]
-            cancellations = check_replies(self._shared.run(reads))
+            cancellations = self._shared.call_many(reads)
 
             yield [
                 PeekedMessage(message, "delayed")

@@ -7,7 +7,6 @@ followed by a write of the task's journal, and a replica that confirms that writ
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from celeriac._core.model.ports import KeyRange, SortedStore
 from celeriac.adapters.redis.client.errors import check_replies
@@ -34,13 +33,15 @@ class RedisSortedKeys(SortedStore):
             (b"HDEL", self._values, *emptied),
             (b"ZREM", self._keys, *delete),
         ]
-        check_replies(self._run([("MULTI",), *(each for each in commands if len(each) > 2), ("EXEC",)])[-1])
+        transaction = [("MULTI",), *(each for each in commands if len(each) > 2), ("EXEC",)]
+        check_replies(self._connection.shared.call_many(transaction)[-1])
 
     def read_sorted(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the values in the order of `keys`, with None for missing keys."""
         if not keys:
             return []
-        values, scores = self._run([(b"HMGET", self._values, *keys), (b"ZMSCORE", self._keys, *keys)])
+        reads = [(b"HMGET", self._values, *keys), (b"ZMSCORE", self._keys, *keys)]
+        values, scores = self._connection.shared.call_many(reads)
         return [None if score is None else value or b"" for value, score in zip(values, scores, strict=True)]
 
     def scan_sorted(self, span: KeyRange, limit: int, reverse: bool = False) -> list[bytes]:
@@ -49,6 +50,3 @@ class RedisSortedKeys(SortedStore):
         high = b"(" + span[1]
         command = (b"ZREVRANGEBYLEX", self._keys, high, low) if reverse else (b"ZRANGEBYLEX", self._keys, low, high)
         return list(self._connection.shared.call(*command, b"LIMIT", 0, limit))
-
-    def _run(self, commands: Sequence[Command]) -> list[Any]:
-        return check_replies(self._connection.shared.run(commands))

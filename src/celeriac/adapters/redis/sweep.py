@@ -38,7 +38,6 @@ from typing import NamedTuple
 from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.redis.cancellations import CancellationExpirer
-from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.dead_letters import RedisDeadLetters
@@ -286,8 +285,6 @@ class RedisJanitor:
         return requeued
 
     def _drain_inboxes(self, work: _Work) -> int:
-        if not work.dead_owners:
-            return 0
         return sum(count for count, _ in requeue_batches(self._shared, self._keys, _names(work.dead_owners)))
 
     def _restore(self, work: _Work) -> int:
@@ -306,8 +303,7 @@ class RedisJanitor:
             script("repair_lanes").command([keys.own_prefix, keys.unacked, *keys.turns(queue)], [queue, _LANES_MAX])
             for queue in _names(work.lane_queues)
         ]
-        if calls:
-            check_replies(self._shared.run(calls))
+        self._shared.call_many(calls)
         return 0
 
     def _expire_cancellations(self, work: _Work) -> int:
@@ -341,7 +337,7 @@ def requeue_batches(
     requeue = script("requeue_claims")
     names = [keys.own_prefix, keys.prefix, keys.unacked, keys.unacked_index]
     common: list[str | float] = [keys.sep, _RETURN_MAX, _INBOX_FOR_S, _PAUSE_AFTER_CRASH_S, int(avoids_lists)]
-    replies = check_replies(shared.run([requeue.command(names, [owner, *common, *keys.levels]) for owner in owners]))
+    replies = shared.call_many([requeue.command(names, [owner, *common, *keys.levels]) for owner in owners])
     return [(int(count), int(more)) for count, more in replies]
 
 

@@ -15,7 +15,6 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, count
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -68,9 +67,6 @@ class _RedisTransfer(Transfer):
         self._prefix = prefix
         self._kv_prefix = prefix + KV_PREFIX
 
-    def _run(self, commands: Sequence[Command]) -> list[Any]:
-        return check_replies(self._shared.run(commands)) if commands else []
-
     def _key(self, key: str) -> bytes:
         return (self._kv_prefix + key).encode("utf-8", "surrogatepass")
 
@@ -115,7 +111,7 @@ class _RedisTransfer(Transfer):
 
     def clear(self, role: Role) -> None:
         # The lists are deleted first, because it takes the other keys to tell which lists are queues.
-        self._run([("UNLINK", key) for key in self._message_keys()])
+        self._shared.call_many([("UNLINK", key) for key in self._message_keys()])
         for prefix in self._own_prefixes(role):
             for keys in filter(None, self._shared.scan(f"{escape_glob(prefix)}*", _PAGE)):
                 self._shared.call("UNLINK", *keys)
@@ -192,7 +188,9 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
         """Yield the ready messages of all lanes, and in their positions the other messages of ordered lanes."""
         keys = self._keys.lanes(queue)
         for entries in self._pages(keys.entries):
-            raws, references = self._run([("HMGET", keys.ready, *entries), ("HMGET", keys.locked, *entries)])
+            raws, references = self._shared.call_many(
+                [("HMGET", keys.ready, *entries), ("HMGET", keys.locked, *entries)]
+            )
             for raw, reference in zip(raws, references, strict=True):
                 stored = self._referred_to(queue, reference or b"") if raw is None else _stored(queue, raw)
                 if stored is not None:
@@ -228,7 +226,7 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
         """
         for queue in {each.message.queue for each in messages.values()}:
             self._keys.check(queue)
-            self._run(self._keys.declaration(queue))
+            self._shared.call_many(self._keys.declaration(queue))
 
         arguments: list[Argument] = [milliseconds(keep_s)]
         for key, each in messages.items():
@@ -273,7 +271,9 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
     def withdraw_claims(self) -> None:
         """Move the claims and inboxes of dead owners to the due sets."""
         keys = self._keys
-        names = self._run([("ZRANGE", key, 0, -1) for key in (keys.leases, f"{keys.own_prefix}dead-owners")])
+        names = self._shared.call_many(
+            [("ZRANGE", key, 0, -1) for key in (keys.leases, f"{keys.own_prefix}dead-owners")]
+        )
         owners = [name.decode("utf-8", "replace") for name in chain.from_iterable(names)]
         while owners:
             replies = requeue_batches(self._shared, keys, owners, avoids_lists=True)
@@ -321,7 +321,9 @@ class RedisBackendTransfer(_RedisTransfer, BackendTransfer):
     def _strings(self, prefix: str) -> Iterator[StoredKey]:
         """Yield the keys with this prefix that hold strings, without the prefix."""
         for keys in filter(None, self._scan(prefix)):
-            values, *lifetimes = self._run([("MGET", *keys.values()), *(("PTTL", key) for key in keys.values())])
+            values, *lifetimes = self._shared.call_many(
+                [("MGET", *keys.values()), *(("PTTL", key) for key in keys.values())]
+            )
             for name, value, left_ms in zip(keys, values, lifetimes, strict=True):
                 if value is not None:
                     yield StoredKey(name, value, None if left_ms == -1 else max(left_ms, 1) / 1000)

@@ -44,8 +44,8 @@ class SharedRedisConnection:
     connection. If a request was sent but not answered, the exception has `maybe_done` set and the caller decides.
 
     A write that a job or a caller relies on goes through `write`, `call_write` or `eval_write`, which wait for the
-    replicas of ``publish_replicas``. `run`, `call` and `eval` never wait. They are for reads, and for writes that are
-    repeated anyway or may be lost: renewals of leases, maintenance, statistics and progress.
+    replicas of ``publish_replicas``. `run`, `call`, `call_many` and `eval` never wait. They are for reads, and for
+    writes that are repeated anyway or may be lost: renewals of leases, maintenance, statistics and progress.
     """
 
     def __init__(self, address: RedisAddress, name: str = "") -> None:
@@ -105,11 +105,13 @@ class SharedRedisConnection:
         """Run one command and return its reply. An error reply raises the matching store exception."""
         return check_replies(self.run((args,), timeout_s), self.conn.where)[0]
 
-    def eval(
-        self, script: Script, keys: Sequence[Argument], args: Sequence[Argument], timeout_s: float | None = None
-    ) -> Any:
+    def call_many(self, commands: Sequence[Command], timeout_s: float | None = None) -> list[Any]:
+        """Do as `call` for several commands, in one round trip. Without commands, it makes no request."""
+        return check_replies(self.run(commands, timeout_s)) if commands else []
+
+    def eval(self, script: Script, keys: Sequence[Argument], args: Sequence[Argument]) -> Any:
         """Run a script, loading it if necessary, and return its reply. An error reply raises a store exception."""
-        return self.call(*script.command(keys, args), timeout_s=timeout_s)
+        return self.call(*script.command(keys, args))
 
     def call_write(self, *args: Argument, timeout_s: float | None = None) -> Any:
         """Do as `call`, and wait for the replicas as `write` does."""
