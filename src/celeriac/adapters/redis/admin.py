@@ -231,7 +231,7 @@ class RedisAdmin(BrokerAdmin):
 
     def own_queues(self) -> list[str]:
         """Return the queues that Celeriac has used."""
-        return sorted(_text(name) for name in self._shared.call("SMEMBERS", self._keys.queues))
+        return self._shared.names_in(self._keys.queues)
 
     def _known_queues(self) -> list[str]:
         """Return the queues that Celeriac has used, plus those bound by Celery that a time-limited SCAN finds."""

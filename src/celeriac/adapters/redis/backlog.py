@@ -190,7 +190,7 @@ class RedisBacklog(Backlog):
         """
         keys = self._keys
         text = text_in_all(ids)
-        queues = sorted(name.decode("utf-8", "replace") for name in self._shared.call("SMEMBERS", keys.queues))
+        queues = self._shared.names_in(keys.queues)
         in_use = self._shared.call_many([("EXISTS", keys.due(queue), *keys.lists_of(queue)) for queue in queues])
         return [
             (queue, encode_cursor(*cursor))
@@ -220,8 +220,7 @@ class RedisBacklog(Backlog):
 
     def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
         """Return the queues that have lanes."""
-        names = self._shared.call("SMEMBERS", f"{self._keys.own_prefix}queues-with-lanes")
-        queues = sorted(name.decode("utf-8", "replace") for name in names)
+        queues = self._shared.names_in(f"{self._keys.own_prefix}queues-with-lanes")
         return [queue for queue in queues if self._shared.call("EXISTS", self._keys.lanes(queue).entries)]
 
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:

@@ -92,8 +92,7 @@ class CancellationExpirer:
     def _start_scan(self) -> _Scan:
         keys = self._keys
         began_at = self._shared.server_time()
-        queues = self._shared.call("SMEMBERS", keys.queues)
-        names = sorted(name.decode("utf-8", "replace") for name in queues)
+        names = self._shared.names_in(keys.queues)
 
         # Follow the direction in which messages move, so that one that moves during the scan is still found: the sets
         # of delayed messages, the lists, the lanes, and the hash of claimed messages (`unacked`). That hash is also

@@ -100,8 +100,7 @@ class RedisDeadLetters:
     def parked_tasks(self) -> set[str]:
         """Return the names of the tasks that have parked messages."""
         bound_s = min(_PARKED_QUERY_S, self._shared.address.timeout_s)
-        response = self._shared.call("SMEMBERS", f"{self._keys.own_prefix}parked-tasks", timeout_s=bound_s)
-        return {name.decode("utf-8", "replace") for name in response}
+        return set(self._shared.names_in(f"{self._keys.own_prefix}parked-tasks", bound_s))
 
     def remove_expired(self, keep_s: float) -> int:
         """Delete a batch of dead letters older than `keep_s` seconds and return their number."""

@@ -143,7 +143,7 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
 
     def queues(self) -> Sequence[str]:
         """Return the queues that Celeriac has used or Celery has declared."""
-        names = {name.decode("utf-8", "replace") for name in self._shared.call("SMEMBERS", self._keys.queues)}
+        names = set(self._shared.names_in(self._keys.queues))
         names.update(queue for queue, _, _ in scan_bindings(self._shared, self._keys, math.inf))
         names.update(chain.from_iterable(self._scan(self._keys.paused_lanes(""))))
         return sorted(name for name in names if not self._keys.is_reserved(name))

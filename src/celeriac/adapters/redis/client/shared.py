@@ -130,6 +130,10 @@ class SharedRedisConnection:
             if cursor == b"0":
                 return
 
+    def names_in(self, key: str, timeout_s: float | None = None) -> list[str]:
+        """Return the members of a set as sorted text."""
+        return sorted(name.decode("utf-8", "replace") for name in self.call("SMEMBERS", key, timeout_s=timeout_s))
+
     def server_time(self) -> float:
         """Return the server's time in POSIX seconds."""
         seconds, micros = self.call("TIME")
