@@ -13,7 +13,7 @@ from celeriac._core.model.message import Record
 from celeriac._core.model.ports import ResultWaits, ResultWatch, StateBackend
 from celeriac._core.model.ports.adapter import Shortage
 from celeriac._core.model.ports.transfer import BackendTransfer
-from celeriac._core.model.states import READY_STATES, REVOKED
+from celeriac._core.model.states import READY_STATES, REVOKED, SUCCESS
 from celeriac._core.model.stores.facts import BackendFacts
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.records import SAVED_GROUP
@@ -65,7 +65,7 @@ class RedisBackend(StateBackend):
             pushes=True,
             is_default_state=True,
             is_movable=True,
-            store_id=layout.store_id,
+            store_id=layout.address.store_id,
         )
 
     def open(self) -> None:
@@ -113,8 +113,8 @@ class RedisBackend(StateBackend):
             # The script cannot read the state of a compressed value, so it does not know whether that is a SUCCESS. It
             # leaves such keys unchanged and returns their indexes. Their old values are then decoded in this process.
             unsure = evaluate(self._layout.script("write_records"), keys, args)
-            if unsure:
-                self._layout.store_over_compressed(shared, [some[index] for index in unsure])
+            for index in unsure or ():
+                self._layout.store_unless(shared, some[index], (SUCCESS,))
 
     def write_unless_ready(self, record: Record) -> None:
         """Store a record atomically, unless the task has a final state."""

@@ -148,11 +148,11 @@ class RedisBroker(Broker):
         self.lanes = RedisLanes(shared, keys)
         self._publisher = RedisPublisher(shared, self._bulk, keys, self.topology)
 
-        result_db = address.db if layout is None else layout.db
+        result_address = address if layout is None else layout.address
         scripts = LeaseScripts(
             keys,
             broker_db=address.db,
-            result_db=result_db,
+            result_db=result_address.db,
             is_cluster=address.is_cluster,
             ordered_priority=ordered_priority(options),
         )
@@ -171,7 +171,7 @@ class RedisBroker(Broker):
         )
         self.wakeups = RedisWakeups(self._claims, self._publisher, self._listeners)
 
-        failure_keys = None if layout is None else FailureKeys(layout.task_prefix, layout.db, layout.formats)
+        failure_keys = None if layout is None else FailureKeys(layout.task_prefix, result_address.db, layout.formats)
         self.admin = RedisAdmin(shared, keys, failure_keys, on_pause=self.wakeups.request_polls)
         self._janitor = RedisJanitor(
             maintenance,
@@ -202,7 +202,7 @@ class RedisBroker(Broker):
             run_tracking="reported",
             is_movable=True,
             own_store_id=address.store_id,
-            store_id=address.store_id if layout is None else layout.store_id,
+            store_id=result_address.store_id,
         )
 
     # ---------------------------------------------------------------- lifecycle

@@ -107,7 +107,6 @@ class RedisKeys:
         self.own_prefix = own_prefix
         self.queues = own_prefix + "queues"
         self.leases = own_prefix + "leases"
-        self.due_sequence = own_prefix + "due-sequence"
         self.polled_lists = own_prefix + "polled-lists"
         self.paused = own_prefix + "paused"
         self.cancelled = own_prefix + "cancelled"

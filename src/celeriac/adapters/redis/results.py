@@ -15,7 +15,6 @@ from msgspec import Struct
 
 from celeriac._core.model.message import Record
 from celeriac._core.model.runs.context import get_current_run
-from celeriac._core.model.states import SUCCESS
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.records import SAVED_GROUP
 from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
@@ -56,16 +55,6 @@ class RecordLayout(Struct, frozen=True):
         formats = options.get("result_formats", JSON_ONLY)
         return cls(address, prefix, f"{prefix}{TASK_KEY}".encode(), ordered is None or bool(ordered), formats)
 
-    @property
-    def db(self) -> int:
-        """The database number."""
-        return self.address.db
-
-    @property
-    def store_id(self) -> str:
-        """An identifier of the key space."""
-        return self.address.store_id
-
     def key(self, task_id: str) -> bytes:
         """Return the key and channel name of a task's record. Saved groups also use Celery's key."""
         if SAVED_GROUP in task_id and task_id.startswith(SAVED_GROUP):  # the first test is much faster
@@ -94,17 +83,12 @@ class RecordLayout(Struct, frozen=True):
             for task_id, value in zip(ids, chain.from_iterable(replies), strict=True)
         ]
 
-    def store_over_compressed(self, shared: SharedRedisConnection, records: Sequence[Record]) -> None:
-        """Store records whose keys hold a compressed value, which a script cannot check for SUCCESS.
+    def store_unless(self, shared: SharedRedisConnection, record: Record, kept_states: Collection[str]) -> None:
+        """Store a record unless the present one has one of these states.
 
         Raises:
-            StoreUnavailable: The connection failed, or a record kept changing.
+            StoreUnavailable: The connection failed, or the record kept changing.
         """
-        for record in records:
-            self.store_unless(shared, record, (SUCCESS,))
-
-    def store_unless(self, shared: SharedRedisConnection, record: Record, kept_states: Collection[str]) -> None:
-        """Store a record unless the present one has one of these states. Raises like `store_over_compressed`."""
         key, value, expires_ms = self.args(record)
         for _ in range(_SWAPS_MAX):
             old = shared.call(b"GET", key)

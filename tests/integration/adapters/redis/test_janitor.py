@@ -59,7 +59,7 @@ class Store:
 
     def set_aside(self, name, due_at, queue="q", level=0):
         """Kept until it is due, as our scripts do it."""
-        number = self.client.incr(self.keys.due_sequence)
+        number = self.client.incr(f"{self.keys.own_prefix}due-sequence")
         member = b"%016x %d " % (number, level) + self.envelope(name, queue)
         self.client.zadd(self.keys.due(queue), {member: due_at})
         self.client.zadd(f"{self.keys.own_prefix}next-due", {queue: due_at}, lt=True)

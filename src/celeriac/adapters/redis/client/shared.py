@@ -61,7 +61,8 @@ class SharedRedisConnection:
         """Whether it may connect. A broker clears this while it is closed, so that every request fails."""
 
         self._lock = self._new_lock()
-        self._used_at = 0.0
+        self.answered_at = 0.0
+        """The monotonic time of the server's last reply."""
         self._trust_s = 0.0 if address.master_name or address.is_failover_list else _TRUST_S
         """For how long after its last use the connection is used again without a check."""
 
@@ -85,20 +86,15 @@ class SharedRedisConnection:
         """Register a hook that runs after every connect, before any other command. If it raises, the connect fails."""
         self._hooks.append(hook)
 
-    @property
-    def answered_at(self) -> float:
-        """The monotonic time of the server's last reply."""
-        return self._used_at
-
     def check_enabled(self) -> None:
         """Raise `StoreUnavailable` if the broker is closed."""
         if not self.is_enabled:
             raise StoreUnavailable("the Redis broker is closed; call open() first")
 
     @shielded
-    def open(self, timeout_s: float | None = None) -> None:
+    def open(self) -> None:
         """Connect unless already connected. Raises `StoreUnavailable` or `StoreMisconfigured`."""
-        bound_s = timeout_s or self.address.connect_timeout_s
+        bound_s = self.address.connect_timeout_s
         self._lock.run(bound_s, lambda: self._ensure_connected(time.monotonic() + bound_s))
 
     def call(self, *args: Argument, timeout_s: float | None = None) -> Any:
@@ -209,7 +205,7 @@ class SharedRedisConnection:
         deadline = now + bound_s
         conn = self.conn
         was_open = conn.is_open
-        is_trusted = was_open and now - self._used_at <= self._trust_s
+        is_trusted = was_open and now - self.answered_at <= self._trust_s
         if not is_trusted or now >= self._check_at:
             was_open = self._ensure_connected(deadline)
 
@@ -230,7 +226,7 @@ class SharedRedisConnection:
             replies = self._retry_recoverable(commands, replies, deadline)
 
         done_at = time.monotonic()
-        self._used_at = done_at
+        self.answered_at = done_at
         if done_at - now > SLOW_S:
             self._wary_until = done_at + _WARY_FOR_S
             self._check_at = 0.0

@@ -89,7 +89,27 @@ class RedisAddress(Struct, frozen=True, kw_only=True):
         Raises:
             StoreMisconfigured: The URL or an option is invalid.
         """
-        return _parse(url, options)
+        urls = _split_urls(url)
+        scheme = urls[0].scheme
+        query = _query_of(urls)
+
+        # Query parameters take precedence over transport options.
+        merged = {**options, **query}
+        # The database in an option applies only if the URL names none, so `_db` needs it apart from the query's.
+        merged["default_db"] = options.get("db", options.get("virtual_host", options.get("default_db")))
+        reject_misspelled_options(merged, OPTIONS, "Redis")
+
+        address = _connection_settings(urls, merged, parse_tls_options(url, options, wanted=scheme in _TLS_SCHEMES))
+        if scheme in _SOCKET_SCHEMES:
+            return replace(address, unix_path=_socket_path(urls[0], merged, url), db=_db(query, merged, "", url))
+
+        last_path = next((each.path for each in reversed(urls) if each.path), "")
+        address = replace(address, endpoints=_endpoints(urls, merged), db=_db(query, merged, last_path, url))
+        if scheme == "sentinel":
+            return _with_sentinel(address, merged, url)
+        if len(urls) > 1 and not address.is_cluster:
+            return _as_failover_list(address, urls, merged, url)
+        return address
 
     @property
     def is_failover_list(self) -> bool:
@@ -128,11 +148,15 @@ def merge_url_options(url: str, options: Mapping[str, Any]) -> dict[str, Any]:
     Raises:
         StoreMisconfigured: The URL contains an option that only a setting may provide.
     """
-    merged = {name: value for each in _split_urls(url) for name, value in each.query.items()}
+    merged = _query_of(_split_urls(url))
     refused = sorted(_NOT_IN_ADDRESSES & merged.keys())
     if refused:
         raise StoreMisconfigured(f"{mask_url(url)!r}: {refused[0]} cannot be set in the URL; use its setting")
     return {**options, **{name: _parse_option(name, value) for name, value in merged.items()}}
+
+
+def _query_of(urls: list[Url]) -> dict[str, Any]:
+    return {name: value for each in urls for name, value in each.query.items()}
 
 
 def _parse_option(name: str, text: str) -> Any:
@@ -144,32 +168,6 @@ def _parse_option(name: str, text: str) -> Any:
         levels = text.split(",")
         return [int(level) for level in levels] if all(level.isdecimal() for level in levels) else text
     return text
-
-
-def _parse(url: str, options: Mapping[str, Any]) -> RedisAddress:
-    urls = _split_urls(url)
-    scheme = urls[0].scheme
-    query: dict[str, Any] = {}
-    for each in urls:
-        query.update(each.query)
-
-    # Query parameters take precedence over transport options.
-    merged = {**options, **query}
-    # The database in an option applies only if the URL names none, so `_db` needs it apart from the query's.
-    merged["default_db"] = options.get("db", options.get("virtual_host", options.get("default_db")))
-    reject_misspelled_options(merged, OPTIONS, "Redis")
-
-    address = _connection_settings(urls, merged, parse_tls_options(url, options, wanted=scheme in _TLS_SCHEMES))
-    if scheme in _SOCKET_SCHEMES:
-        return replace(address, unix_path=_socket_path(urls[0], merged, url), db=_db(query, merged, "", url))
-
-    last_path = next((each.path for each in reversed(urls) if each.path), "")
-    address = replace(address, endpoints=_endpoints(urls, merged), db=_db(query, merged, last_path, url))
-    if scheme == "sentinel":
-        return _with_sentinel(address, merged, url)
-    if len(urls) > 1 and not address.is_cluster:
-        return _as_failover_list(address, urls, merged, url)
-    return address
 
 
 def _connection_settings(urls: list[Url], merged: Mapping[str, Any], tls: TlsOptions | None) -> RedisAddress:
