@@ -1,38 +1,79 @@
-"""The sweeps of the janitor, and how one process at a time gets that role.
+"""The maintenance of a Redis store: which process does it, when, and how much at a time.
 
-The messages of a dead worker have to be requeued, and expired data has to be removed. Redis does neither by itself, so
-every worker calls `RedisJanitor.sweep` regularly. Each sweep begins with ``janitor.lua``, which promotes the delayed
-messages that are due. Normally one worker wakes up to do that (``timers.lua``), but that worker may be gone.
+A worker that dies leaves its claimed messages in the store, and data such as dead letters has to be removed when it
+expires. Redis does neither by itself, so every worker calls `RedisJanitor.sweep` regularly. If every worker also did
+the work, its cost would grow with their number. One of them is therefore the janitor, and does it for all.
 
-If every worker did the remaining work too, its cost would grow with their number. The script therefore gives the role
-of janitor to one of them for a limited time, its term, which each of its sweeps renews. Only the janitor is told what
-work there is. It requeues the claims and the inboxes of dead owners, restores Celery's overdue claims (`overdue.py`),
-repairs lanes, and removes expired cancellations, reply lists and dead letters.
+A sweep has up to three steps. The first two are one run of ``janitor.lua``.
 
-| Case | What happens | Why |
-|---|---|---|
-| Usually | A sweep every `_PAUSE_S`, and `_SWEEPS_PER_LEASE` at least. | A lost timer or wakeup delays little. |
-| A lease or a delay ends sooner | The next sweep is at that moment. | Its messages do not wait for a pause. |
-| A sweep fails or finds work | The next one is after `_BUSY_PAUSE_S`. | Recovery does not stall. |
-| Another server can take over | A pause is `_BUSY_PAUSE_S`, or `_FAILOVER_REST_S` in a rest. | A failover shows soon. |
-| The only worker is idle | It *rests*: it skips its sweeps for less than a lease. | Idling costs few requests. |
-| The program runs no node | Its `take` sweeps every `_SWEEP_IN_TAKE_EACH_S`. | Nothing else would. |
-| Another process is the janitor | All others together try `_TAKEOVERS_PER_S` times a second. | A fleet costs little. |
-| The janitor is silent | Its term ends `_TERM_EXTRA_S` after its pause. | Another process takes over. |
-| Nobody has swept for half a lease | No lease ends for one lease. | In an outage, no worker could renew. |
-| The same, at a process's start | Leases end as usual. | Perhaps no worker was running. |
-| There is much work | It is cut at the limits below, and the next sweep goes on. | A script blocks the server. |
-| One part of the work fails | The other parts are still done. | Foreign data can make it fail every time. |
-| An owner has died | Its inboxes are emptied for `_INBOX_FOR_S`. | Its connections may still get messages. |
-| A message has crashed twice | It is delayed by `_PAUSE_AFTER_CRASH_S`. | Its last run does not follow at once. |
+1. It promotes the delayed messages that are due. Normally one worker wakes up to do that (``timers.lua``), but that
+   worker may be gone.
+2. Unless another process is the janitor, the caller becomes or stays the janitor for a limited time, its term. Only
+   then is it told what work there is.
+3. The janitor does that work. It repairs lanes, requeues the claims and the inboxes of dead owners, restores Celery's
+   overdue claims (`overdue.py`), and removes expired cancellations, reply lists and dead letters.
+
+The times below are those for the default lease of 6 s.
+
+Who is the janitor
+------------------
+
+The janitor can die like any worker. The role is therefore a key that expires, and the other workers keep trying to take
+it. There may be hundreds of them, so each must try rarely.
+
+| Case | What happens |
+|---|---|
+| The janitor stops sweeping | Its term ends 1 s after its next sweep was due, and another process takes over. |
+| Another process is the janitor | The caller skips its sweeps for 0.2 s per worker, so that all make five a second. |
+
+When a process sweeps
+---------------------
+
+The messages of a dead worker wait for the next sweep, and so does a message whose timer or wakeup was lost. But each
+sweep is a request, even if there is nothing to do. A node therefore asks `next_sweep_s` how long it may pause.
+
+| Case | What happens |
+|---|---|
+| Usually | The pause is 2 s, or a third of the lease if that is less. |
+| A lease ends sooner, or a delay without a timer | The pause ends then, so that those messages are not late. |
+| ``janitor.lua`` fails or reports work | The pause is 0.5 s, so that a recovery does not stall. |
+| Another server can take over | The pause is 0.5 s, because a sweep is also how a failover is noticed. |
+| The program runs no node | Nothing would call `sweep`, so `RedisBroker.take` sweeps, at most every 0.5 s. |
+
+If the only worker is idle, there is no other lease to watch. It then *rests*: it skips its sweeps for up to 4.2 s, or
+0.7 s if another server can take over. A second worker may start and die meanwhile, so a rest is shorter than a lease.
+No rest begins if there is work, if a queue has lanes, or if a delayed message will be due during it.
+
+When an owner counts as dead
+----------------------------
+
+An owner is dead when its lease has ended. But while the server is down, no worker can renew its lease. Afterwards all
+would look dead, and their running tasks would be repeated. A time without any sweep is the sign of such an outage.
+
+| Case | What happens |
+|---|---|
+| Nobody has swept for half a lease | No lease ends for the length of one lease, so that the workers can renew theirs. |
+| The same, at the first sweep of a new process | Leases end as usual, because perhaps no worker was running. |
+
+What one sweep does
+-------------------
+
+A script blocks the server, and the thread that sweeps also has a lease to renew, so a sweep has to be short.
+
+| Case | What happens |
+|---|---|
+| There is much work | The sweep stops at the limits below, such as `_BATCHES_MAX`, and the next one goes on. |
+| One part of the work fails | The other parts are still done, because foreign data can make one fail every time. |
+| An owner has died | Sweeps empty its inboxes for 120 s, because its blocked connections may still get messages. |
+| A message has its second crash | It is delayed by 1 s, so that its last run does not follow at once. |
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from celeriac._core.system.fork import after_fork_each
@@ -47,6 +88,7 @@ from celeriac.adapters.redis.overdue import Restorer
 
 _PAUSE_S = 2.0
 _BUSY_PAUSE_S = 0.5
+"""The pause after a failure or work, and where another server can take over. No short lease makes a pause shorter."""
 _SWEEPS_PER_LEASE = 3
 _SWEEP_IN_TAKE_EACH_S = 0.5
 _DEAD_LETTERS_EACH_S = 60.0
@@ -62,7 +104,9 @@ _MAY_REST = 2
 """The role that ``janitor.lua`` returns to a janitor that may rest. It is 1 for any other janitor, and else 0."""
 
 _TERM_EXTRA_S = 1.0
+"""A term lasts for a pause and this much more, but no longer than a lease."""
 _TAKEOVERS_PER_S = 5.0
+"""How often all other processes together try to become the janitor."""
 _TAKEOVER_PAUSE_MIN_S = 0.4
 _TAKEOVER_PAUSE_MAX_S = 30.0
 _OUTAGE_MIN_S = 1.0
@@ -95,6 +139,7 @@ class _Work(NamedTuple):
     expired_cancellations: int
     expired_replies: int
     expired_owners: list[bytes]
+    """Owners whose lease has ended, and whose claims have yet to be requeued."""
     dead_owners: list[bytes]
     """Owners whose claims have been requeued, and whose inboxes are still checked."""
     bad_keys: list[bytes]
@@ -129,37 +174,37 @@ class RedisJanitor:
         self._keys = keys
         self._owner = owner
 
-        pause_max_s = _BUSY_PAUSE_S if shared.address.can_fail_over else _PAUSE_S
-        self._pause_s = max(_BUSY_PAUSE_S, min(pause_max_s, lease_s / _SWEEPS_PER_LEASE))
-        self._term_s = min(self._pause_s + _TERM_EXTRA_S, lease_s)
-        self._needed_at = 0.0
-        """When the next sweep is needed, if that is before the end of the usual pause."""
-
         self._lease_s = lease_s
-        self._outage_s = max(lease_s / 2, _OUTAGE_MIN_S)
-        self._new_until = time.monotonic() + self._outage_s
-        """Until this monotonic time, the process is too new to conclude from a lack of recent sweeps that the server
-        was down. Perhaps no worker was running.
-        """
-
         self._dead_expires_s = dead_expires_s
         self._visibility_s = visibility_s
         self._dead_letters = RedisDeadLetters(shared, keys)
         self._cancellations = CancellationExpirer(shared, keys)
         self._restorer = Restorer(shared, keys, visibility_s)
 
-        self._busy = threading.Lock()
-        self._takeover_at = 0.0
+        pause_max_s = _BUSY_PAUSE_S if shared.address.can_fail_over else _PAUSE_S
+        rest_max_s = _FAILOVER_REST_S if shared.address.can_fail_over else _REST_S
+        self._pause_s = max(_BUSY_PAUSE_S, min(pause_max_s, lease_s / _SWEEPS_PER_LEASE))
+        self._term_s = min(self._pause_s + _TERM_EXTRA_S, lease_s)
+        self._rest_s = min(rest_max_s, lease_s - _REST_MARGIN_S)
+        self._outage_s = max(lease_s / 2, _OUTAGE_MIN_S)
+
+        # All times are monotonic.
         self._swept_at = 0.0
+        self._needed_at = 0.0
+        """When a lease or a delay ends, so that a sweep is needed. With 0, the next pause is `_BUSY_PAUSE_S`."""
+        self._takeover_at = 0.0
+        """Until this time, sweeps are skipped because another process is the janitor."""
+        self._rest_until = 0.0
+        """Until this time, sweeps are skipped while the worker is idle."""
+        self._new_until = time.monotonic() + self._outage_s
+        """Until this time or its first sweep, the process is too new to take a lack of sweeps for an outage."""
         self._dead_letters_at = 0.0
+
+        self._busy = threading.Lock()
         self._batches = _BATCHES_MAX
         """The number of batches that the current sweep may still requeue."""
         self._ends_at = 0.0
-
-        rest_max_s = _FAILOVER_REST_S if shared.address.can_fail_over else _REST_S
-        self._rest_s = min(rest_max_s, lease_s - _REST_MARGIN_S)
-        self._rest_until = 0.0
-        """The monotonic end of the rest, which applies only while the worker is idle."""
+        """When the current sweep has to stop."""
 
         self.is_janitor = False
         """Whether this process was the janitor at the last sweep."""
@@ -175,9 +220,8 @@ class RedisJanitor:
     def sweep(self, *, is_idle: bool = False) -> int:
         """Run maintenance unless another process is the janitor. Return the number of messages requeued.
 
-        `is_idle` means that the caller has a lease, holds nothing and waits for messages. If it is also the only
-        consumer, there is no other lease to watch. It then begins a rest, which is shorter than a lease, and during
-        which calls with `is_idle` do nothing. No rest begins if a delayed message is due in that time.
+        `is_idle` means that the caller has a lease, holds nothing and waits for messages. Only such a call can begin a
+        rest, and only such a call is skipped during one.
         """
         is_resting = is_idle and time.monotonic() < self._rest_until
         if is_resting or time.monotonic() < self._takeover_at or not self._busy.acquire(blocking=False):
@@ -210,8 +254,7 @@ class RedisJanitor:
     def _fetch_work(self, rest_s: float) -> _Work | None:
         """Run the janitor script. Return the pending work, or None if another process is the janitor."""
         keys = self._keys
-        # If nobody has swept for `_outage_s`, the server was probably down, and no worker could renew its lease. The
-        # script then lets no lease end for `grace_s`. With 0, it does not look for an outage.
+        # After an outage, the script lets no lease end for `grace_s`. With 0, it does not look for an outage.
         grace_s = self._lease_s if time.monotonic() > self._new_until else 0
         arguments: list[str | float] = [
             self._owner,
@@ -226,7 +269,7 @@ class RedisJanitor:
         ]
         names = [keys.own_prefix, keys.prefix, keys.unacked_index]
 
-        self._needed_at = 0.0
+        self._needed_at = 0.0  # in case the script fails
         role, owners, has_parked, needed_in_ms, *pending = self._shared.eval(script("janitor"), names, arguments)
         self._needed_at = time.monotonic() + needed_in_ms / 1000
         self._new_until = 0.0
@@ -251,25 +294,29 @@ class RedisJanitor:
 
     def _run_work(self, work: _Work) -> int:
         """Do the pending work and return the number of messages requeued."""
-        self._run_part("check the lanes", partial(self._repair_lanes, work))
+        with _logging_failure("check the lanes"):
+            self._repair_lanes(_names(work.lane_queues))
+
         self._batches = _BATCHES_MAX
         self._ends_at = time.monotonic() + _SWEEP_S_MAX
         requeued = 0
         for owner in _names(work.expired_owners):
-            requeued += self._run_part("requeue the messages of a dead worker", partial(self._requeue_owner, owner))
-        requeued += self._run_part("empty the inboxes of dead workers", partial(self._drain_inboxes, work))
-        requeued += self._run_part("restore messages past the visibility timeout", partial(self._restore, work))
-        self._run_part("remove expired cancellations", partial(self._expire_cancellations, work))
-        self._run_part("remove abandoned reply lists", partial(self._expire_replies, work))
-        self._run_part("remove old dead letters", self._expire_dead_letters)
-        return requeued
+            with _logging_failure("requeue the messages of a dead worker"):
+                requeued += self._requeue_owner(owner)
+        with _logging_failure("empty the inboxes of dead workers"):
+            requeued += sum(count for count, _ in requeue_batches(self._shared, self._keys, _names(work.dead_owners)))
+        if work.overdue_claims:
+            with _logging_failure("restore messages past the visibility timeout"):
+                requeued += self._restore_overdue()
 
-    def _run_part(self, what: str, do: Callable[[], int]) -> int:
-        try:
-            return do()
-        except (StoreRejected, ValueError, TypeError, LookupError) as exc:
-            log_sweep_failure(what, exc)
-            return 0
+        with _logging_failure("remove expired cancellations"):
+            self._cancellations.remove_expired(any_expired=bool(work.expired_cancellations), ends_at=self._ends_at)
+        if work.expired_replies:
+            with _logging_failure("remove abandoned reply lists"):
+                self._expire_replies()
+        with _logging_failure("remove old dead letters"):
+            self._expire_dead_letters()
+        return requeued
 
     def _has_time(self) -> bool:
         return self._batches > 0 and time.monotonic() < self._ends_at
@@ -284,12 +331,9 @@ class RedisJanitor:
             self._batches -= bool(count or more)
         return requeued
 
-    def _drain_inboxes(self, work: _Work) -> int:
-        return sum(count for count, _ in requeue_batches(self._shared, self._keys, _names(work.dead_owners)))
-
-    def _restore(self, work: _Work) -> int:
+    def _restore_overdue(self) -> int:
         requeued = 0
-        while work.overdue_claims and self._has_time():
+        while self._has_time():
             restored = self._restorer.restore(self._ends_at)
             if not restored:
                 break
@@ -297,34 +341,34 @@ class RedisJanitor:
             self._batches -= 1
         return requeued
 
-    def _repair_lanes(self, work: _Work) -> int:
+    def _repair_lanes(self, queues: Sequence[str]) -> None:
         keys = self._keys
         calls = [
             script("repair_lanes").command([keys.own_prefix, keys.unacked, *keys.turns(queue)], [queue, _LANES_MAX])
-            for queue in _names(work.lane_queues)
+            for queue in queues
         ]
         self._shared.call_many(calls)
-        return 0
 
-    def _expire_cancellations(self, work: _Work) -> int:
-        self._cancellations.remove_expired(any_expired=bool(work.expired_cancellations), ends_at=self._ends_at)
-        return 0
+    def _expire_replies(self) -> None:
+        keys = self._keys
+        endings = [f"{keys.sep}{level}" for level in keys.levels if level]
+        self._shared.eval(script("expire_reply_queues"), [keys.replies, keys.own_prefix], [_REPLIES_MAX, *endings])
 
-    def _expire_replies(self, work: _Work) -> int:
-        if work.expired_replies:
-            endings = [f"{self._keys.sep}{level}" for level in self._keys.levels if level]
-            self._shared.eval(
-                script("expire_reply_queues"), [self._keys.replies, self._keys.own_prefix], [_REPLIES_MAX, *endings]
-            )
-        return 0
-
-    def _expire_dead_letters(self) -> int:
+    def _expire_dead_letters(self) -> None:
         now = time.monotonic()
         if now - self._dead_letters_at > _DEAD_LETTERS_EACH_S:
             self._dead_letters_at = now
             if self._dead_letters.remove_expired(self._dead_expires_s):
-                self._dead_letters_at = 0.0
-        return 0
+                self._dead_letters_at = 0.0  # there may be more, so the next sweep checks again
+
+
+@contextmanager
+def _logging_failure(what: str) -> Iterator[None]:
+    """Enclose one part of the work. An error that foreign data can cause is logged, and ends only that part."""
+    try:
+        yield
+    except (StoreRejected, ValueError, TypeError, LookupError) as exc:
+        log_sweep_failure(what, exc)
 
 
 def requeue_batches(
