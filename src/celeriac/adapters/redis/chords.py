@@ -1,13 +1,41 @@
-"""Counting of chord header results in Celery's Redis keys, so that both kinds of worker can share a chord.
+"""Counting the header tasks of a chord in Celery's Redis keys.
 
-The last header task moves the results to a Celeriac key, so that a repeated run of that task gets them again. For
-Celery the chord is then marked as dispatched, just as if it had done that itself. A chord that has failed stays in
-Celery's keys, so that any worker can count a retried task.
+The body of a chord is sent when all its header tasks have ended. They end on different workers, so each worker adds its
+task's result to the chord's keys, and the one that adds the last result completes the chord
+(`celeriac.adapters.base.chords`). Some of these workers may be Celery's. Celeriac therefore counts in Celery's keys, and
+keeps what it needs beyond them in keys of its own.
 
-Each key of a chord begins with the key of its group, and most end in one of `_SUFFIXES`. A set has each counted task in
-the form ``TASK_ID:SCORE``. Its *score* is its index in the header, or "+inf" if it has none, and its entry is its encoded
-result. While a failed chord is resumable, its size is increased by one, so that no worker completes it again
-(`celeriac.adapters.base.chords`).
+The keys
+--------
+
+The keys of a chord begin with the key of its group, ``celery-taskset-meta-ID``, which holds the saved group.
+
+| Ending | Contents |
+|---|---|
+| ``.s`` | The size of the header when it was sent. |
+| ``.t`` | A number that is added to that size, for the tasks that have joined the header since. |
+| ``.j`` | The entries, which are the encoded results: a sorted set, or a list if the chord keeps no order. |
+| ``.d`` | A set with a member ``TASK_ID:SCORE`` for each counted task, so that a repeated run is not counted again. |
+| ``.c`` | Set by the worker that completes the chord. It is "done" once that worker has taken the results. |
+| ``.celeriac:1:added-tasks`` | The ids of the tasks that Celeriac has added to ``.t``, so that none is added twice. |
+| ``.celeriac:1:failures`` | A hash with the entry of each failed task, by its member in ``.d``. |
+| ``.celeriac:1:results:TASK_ID`` | The entries, once this task has completed the chord. |
+| ``.celeriac:1:completed-by:TASK_ID`` | Says that this task has completed the chord, even if the entries have expired. |
+
+The *score* of a task is its index in the header, or "+inf" if it has none. It also sorts the entries in ``.j``.
+
+When the last result arrives
+----------------------------
+
+The chord is complete when ``.j`` has as many entries as ``.s`` and ``.t`` together. ``chord_add_result.lua`` then
+returns all entries, and leaves the keys in one of two states.
+
+- Usually the worker goes on to send the body. It may die before that, and its task then runs again and needs the
+  entries again. They are therefore moved to that task's ``results`` key, and ``.c`` becomes "done", as Celery would
+  leave it.
+- If a header task has failed and can be retried, the chord has to complete a second time, perhaps on a Celery worker.
+  It therefore stays in Celery's keys, and is resumable: ``.t`` is increased by one, so that no worker finds it complete.
+  A retry withdraws its task's failure from the count, and withdrawing the last failure decreases ``.t`` again.
 """
 
 from __future__ import annotations
@@ -16,6 +44,7 @@ import math
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -47,14 +76,6 @@ from celeriac.adapters.redis.results import RecordLayout, milliseconds, run_repe
 _TTL_S_MAX = 10**9
 _PARTS_PER_SCRIPT = 500
 """A script blocks the server, and Lua's stack is small."""
-_SUFFIXES = (".j", ".t", ".s", ".d", ".c", "", ".celeriac:1:failures")
-"""The endings of the keys of a chord.
-
-In order, the keys hold the entries, the number that is added to the size, the size, the counted members, the dispatch
-state, the saved group, and the entries of failures by member. The worker that completes the chord sets the dispatch
-state, which is "done" once that worker has taken the results.
-"""
-_FAILED_CHORDS = ("celeriac:1:failed-chords", "celeriac:1:failed-chord-bytes")
 _RESULTS = ".celeriac:1:results:"
 _COMPLETED_BY = ".celeriac:1:completed-by:"
 _ADDED = ".celeriac:1:added-tasks"
@@ -63,6 +84,22 @@ CHORD_KEY = re.compile(r"\.[jtsdc]$|\.celeriac:1:")
 # The states of a member in the reply of ``chord_withdraw.lua``.
 _COUNTED_AS_FAILURE = 1
 _COUNTED_OTHERWISE = 2
+
+
+class _ChordKeys(NamedTuple):
+    """The keys of one chord, with the order and the names that they have in ``chord_failures.lua``."""
+
+    results: str
+    extra: str
+    size: str
+    counted: str
+    dispatch: str
+    saved: str
+    """The key of the group, with which the others begin."""
+    failures: str
+    failed_chords: str
+    failed_bytes: str
+    """This key and `failed_chords` belong to all chords together, and bound the storage of the resumable ones."""
 
 
 class RedisChordStore(ChordStore):
@@ -75,38 +112,44 @@ class RedisChordStore(ChordStore):
     def __init__(self, connection: BackendConnection, layout: RecordLayout) -> None:
         self._connection = connection
         self._layout = layout
-        self._failed_keys = [layout.prefix + name for name in _FAILED_CHORDS]
 
-    def _keys(self, base: str) -> list[str]:
-        """Return the keys that ``chord_failures.lua`` describes."""
-        return [base + end for end in _SUFFIXES] + self._failed_keys
+    def _keys(self, group_id: str) -> _ChordKeys:
+        saved = self._layout.group_key(group_id)
+        return _ChordKeys(
+            results=f"{saved}.j",
+            extra=f"{saved}.t",
+            size=f"{saved}.s",
+            counted=f"{saved}.d",
+            dispatch=f"{saved}.c",
+            saved=saved,
+            failures=f"{saved}.celeriac:1:failures",
+            failed_chords=f"{self._layout.prefix}celeriac:1:failed-chords",
+            failed_bytes=f"{self._layout.prefix}celeriac:1:failed-chord-bytes",
+        )
 
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Store the group and size of each header as a Celery client does, so that Celery workers can count too."""
         commands: list[Command] = []
         for header in headers:
-            base = self._layout.group_key(header.group_id)
-            expiry = _expiry_arguments(header.expires_s)
+            keys = self._keys(header.group_id)
+            expiry = () if header.expires_s is None else ("EX", _seconds(header.expires_s))
             if header.saved:
-                commands.append(set_command(base, header.saved, *expiry))
-            commands.append(set_command(f"{base}.s", b"%d" % header.size, *expiry))
+                commands.append(set_command(keys.saved, header.saved, *expiry))
+            commands.append(set_command(keys.size, b"%d" % header.size, *expiry))
         if commands:
             run_repeatable(self._connection.shared, commands, is_write=True)
 
     def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Increase a chord's size by one task. Idempotent per task."""
-        base = self._layout.group_key(group_id)
-        keys = [f"{base}.t", base + _ADDED]
-        self._connection.shared.eval_write(
-            script("chord_add_task"), keys, [task_id, _seconds(expires_s), int(COMPLETED_CHORD_TTL_S)]
-        )
+        keys = self._keys(group_id)
+        args: list[Argument] = [task_id, _seconds(expires_s), int(COMPLETED_CHORD_TTL_S)]
+        self._connection.shared.eval_write(script("chord_add_task"), [keys.extra, keys.saved + _ADDED], args)
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one header result. Return all results if it completed the chord, otherwise None."""
-        base = self._layout.group_key(part.group_id)
+        keys = self._keys(part.group_id)
+        names = [*keys, keys.saved + _RESULTS + part.task_id, keys.saved + _COMPLETED_BY + part.task_id]
         score = _score(part.index)
-        keys = [*self._keys(base), base + _RESULTS + part.task_id, base + _COMPLETED_BY + part.task_id]
-        ttl_s = _seconds(part.expires_s)
         limits = part.limits or FailureLimits()
         args: list[Argument] = [
             # The member that counts this task, such as "7c9e6679-7425-40de-944b-e07fc1f90ae7:3".
@@ -114,7 +157,7 @@ class RedisChordStore(ChordStore):
             part.entry,
             int(self._layout.ordered_chords),
             score,
-            ttl_s,
+            _seconds(part.expires_s),
             milliseconds(results_ttl_s(part.expires_s)),
             int(COMPLETED_CHORD_TTL_S),
             keep_s_of(part) if part.is_failure else "",
@@ -122,7 +165,7 @@ class RedisChordStore(ChordStore):
             limits.bytes_max,
         ]
 
-        status, *rest = self._connection.shared.eval_write(script("chord_add_result"), keys, args)
+        status, *rest = self._connection.shared.eval_write(script("chord_add_result"), names, args)
         # The status is 0 while results are missing, and -1 if another task has taken them.
         if status != 1:
             return None
@@ -132,8 +175,7 @@ class RedisChordStore(ChordStore):
 
     def add_results(self, parts: Sequence[HeaderResult]) -> list[str]:
         """Record header results of one chord. Return the ids of those that would complete it, without recording them."""
-        base = self._layout.group_key(parts[0].group_id)
-        keys = self._keys(base)
+        keys = self._keys(parts[0].group_id)
         ttl_s = _seconds(parts[0].expires_s)
         refused: list[bytes] = []
 
@@ -144,7 +186,7 @@ class RedisChordStore(ChordStore):
                 names,
                 int(self._layout.ordered_chords),
                 ttl_s,
-                base + _COMPLETED_BY,
+                keys.saved + _COMPLETED_BY,
                 *[part.entry for part in some],
             ]
             refused += self._connection.shared.eval_write(script("chord_add_results"), keys, args)
@@ -152,7 +194,7 @@ class RedisChordStore(ChordStore):
 
     def progress(self, group_id: str) -> Progress | None:
         """Return how many header tasks of an open or failed chord are counted."""
-        keys = self._keys(self._layout.group_key(group_id))
+        keys = self._keys(group_id)
         reply = self._connection.shared.eval(script("chord_progress"), keys, [])
         return Progress(*reply) if reply else None
 
@@ -160,43 +202,51 @@ class RedisChordStore(ChordStore):
         self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
     ) -> ChordFailures | None:
         """Make a chord wait again for these failed tasks, and return its earlier state."""
-        keys = self._keys(self._layout.group_key(group_id))
+        keys = self._keys(group_id)
         members = [f"{task_id}:{_score(index)}" for task_id, index in tasks.items()]
         shared = self._connection.shared
         evaluate = shared.eval if dry_run else shared.eval_write
         reply = evaluate(script("chord_withdraw"), keys, [int(dry_run), int(REOPENED_CHORD_TTL_S), *members])
         if not reply:
             return None
+
         total, has_failed, states = reply
         found = [*zip(tasks, states, strict=True)]
         failed = frozenset(task_id for task_id, state in found if state == _COUNTED_AS_FAILURE)
         final = frozenset(task_id for task_id, state in found if state == _COUNTED_OTHERWISE)
         return ChordFailures(total, bool(has_failed), failed, final)
 
-    def read_stored(self, name: str) -> StoredChord | None:
-        """Return a whole chord for a migration, given the name of one of its keys without the prefix of groups.
+    # ---------------------------------------------------------------- reading for a migration
 
-        The caller passes all such keys, and only one of each chord gives a result. That is ``ID.s`` for an open or
-        failed chord, and ``ID.celeriac:1:results:TASK_ID`` for a chord that this task has completed.
+    def read_stored(self, name: str) -> StoredChord | None:
+        """Return a whole chord, given the name of one of its keys without the prefix of groups.
+
+        A migration scans the keys and passes each of them, but must get each chord only once. So only one key of a chord
+        gives a result: ``ID.celeriac:1:results:TASK_ID`` if its entries have been moved there, and otherwise ``ID.s``.
         """
         group_id, is_complete, completed_by = name.partition(_RESULTS)
         if is_complete:
-            key = self._layout.group_key(name)
-            results = self._read_results(group_id, key, [], {}, keep_s=0)
-            # Only the id of the last task is known, and no other matters any more.
-            results[-1:] = [replace(part, task_id=completed_by) for part in results[-1:]]
-            results = [replace(part, index=index) for index, part in enumerate(results)]
-            return StoredChord(self._read_header(group_id, key, len(results)), [], results, completed_by)
+            return self._read_completed(group_id, completed_by)
         return self._read_open(name.removesuffix(".s")) if name.endswith(".s") else None
 
+    def _read_completed(self, group_id: str, completed_by: str) -> StoredChord:
+        """Return a chord of which only the entries and the saved group are left."""
+        key = self._layout.group_key(group_id) + _RESULTS + completed_by
+        results = self._read_results(group_id, key, members=[], failures={}, keep_s=0)
+        # The ids of the tasks are gone, except that of the one that has completed the chord. No other task can get the
+        # entries again, so it does not matter which entry has that id.
+        results[-1:] = [replace(part, task_id=completed_by) for part in results[-1:]]
+        results = [replace(part, index=index) for index, part in enumerate(results)]
+        return StoredChord(self._read_header(group_id, key, len(results)), [], results, completed_by)
+
     def _read_open(self, group_id: str) -> StoredChord | None:
-        base = self._layout.group_key(group_id)
-        results_key, extra_key, size_key, counted_key, dispatch_key, _, failures_key, *_ = self._keys(base)
+        """Return a chord that still waits for results or is resumable, or None if it has ended meanwhile."""
+        keys = self._keys(group_id)
         reads: list[Command] = [
-            ("MGET", size_key, extra_key, dispatch_key, f"{failures_key}-keep"),
-            ("SMEMBERS", counted_key),
-            ("SMEMBERS", base + _ADDED),
-            ("HGETALL", failures_key),
+            ("MGET", keys.size, keys.extra, keys.dispatch, f"{keys.failures}-keep"),
+            ("SMEMBERS", keys.counted),
+            ("SMEMBERS", keys.saved + _ADDED),
+            ("HGETALL", keys.failures),
         ]
         (size, extra, dispatch, keep_s), members, added, fields = run_repeatable(self._connection.shared, reads)
         if size is None or dispatch == b"done":
@@ -205,13 +255,13 @@ class RedisChordStore(ChordStore):
         failures = dict(zip(fields[::2], fields[1::2], strict=True))
         # In a resumable chord, this further field of the hash names the member that has completed the chord.
         completed_by = failures.pop(b"completed_by", None)
-        # `extra` is the sum of the tasks in `added`, one if the chord is resumable, and the tasks that Celery has added
-        # without their ids.
+        # `extra` is the sum of the tasks in `added`, one if the chord is resumable, and the tasks that Celery has added.
+        # Celery does not record their ids, so they become part of the header's size.
         unnamed = int(extra or 0) - len(added) - (completed_by is not None)
         return StoredChord(
-            header=self._read_header(group_id, size_key, int(size) + unnamed),
+            header=self._read_header(group_id, keys.size, int(size) + unnamed),
             added_ids=sorted(task_id.decode() for task_id in added),
-            results=self._read_results(group_id, results_key, members, failures, float(keep_s or KEEP_S_DEFAULT)),
+            results=self._read_results(group_id, keys.results, members, failures, float(keep_s or KEEP_S_DEFAULT)),
             completed_by=None if completed_by is None else completed_by.decode().rpartition(":")[0],
         )
 
@@ -225,7 +275,8 @@ class RedisChordStore(ChordStore):
     ) -> list[HeaderResult]:
         """Return the results that are stored in `key`, each with the id of its task.
 
-        Only failures are stored by member. Any other entry is matched with a member that has the same score, so two
+        `key` has the entries without their tasks, and `members` has the tasks without their entries. For a failure,
+        `failures` says which belong together. Any other entry is matched with a member that has the same score, so two
         successes of equal score may get each other's id. That does no harm, because a success is never withdrawn.
         """
         shared = self._connection.shared
@@ -237,10 +288,11 @@ class RedisChordStore(ChordStore):
             scored = [(entry, math.inf) for entry in shared.call("LRANGE", key, 0, -1)]
 
         results = [_result_of(group_id, member, entry, keep_s) for member, entry in sorted(failures.items())]
+        failed = set(failures.values())
+
         by_score = defaultdict[float, list[bytes]](list)
         for member in sorted(set(members).difference(failures), reverse=True):
             by_score[float(member.rpartition(b":")[2]) if is_ordered else math.inf].append(member)
-        failed = set(failures.values())
 
         for number, (entry, score) in enumerate(scored):
             if entry not in failed:
@@ -263,7 +315,3 @@ def _score(index: int | None) -> str:
 def _seconds(expires_s: float | None) -> int:
     """Convert a lifetime to whole seconds for the scripts. None (no expiry) becomes 0."""
     return 0 if expires_s is None else max(1, int(min(expires_s, _TTL_S_MAX)))
-
-
-def _expiry_arguments(expires_s: float | None) -> tuple[Argument, ...]:
-    return () if expires_s is None else ("EX", _seconds(expires_s))

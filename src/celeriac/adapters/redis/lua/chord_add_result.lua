@@ -55,7 +55,7 @@ if has_own_keys and not is_failure then
 end
 local wanted = tonumber(redis.call('GET', size) or '')
 local more = tonumber(redis.call('GET', extra) or '0') or 0
-redis.call('GET', saved)
+redis.call('GET', saved) -- if the key has another type, this fails before the result is counted
 local ordered = kind == 'zset' or (kind == 'none' and starts_ordered)
 if redis.call('SADD', counted, member) == 1 then
   if ordered then

@@ -1,9 +1,10 @@
--- Functions on the failures of a chord, for inclusion in scripts with these KEYS: results (zset or list), extra (number),
--- size (number), counted (set), dispatch state, saved group; and Celeriac's own hash `failures`; and, for all chords
--- together, `failed_chords` (zset of their `saved` keys, by time) and `failed_bytes` (hash of their sizes, with the sum
--- in ''). That hash has the entry of each failed member of `counted`. If the chord has failed, `extra` is increased by
--- one, and the field 'completed_by' names the member that completed it ('' once that member's own failure is
--- withdrawn).
+-- The keys of a chord, and functions on its failures. chords.py describes the keys and when a chord is resumable.
+-- A script that includes this file has these KEYS:
+--   results (.j), extra (.t), size (.s), counted (.d), dispatch (.c), saved (the key of the group)
+--   failures       hash  failed member of `counted` -> its entry. In a resumable chord, the further field 'completed_by'
+--                        names the member that completed it, or is '' once that member's own failure is withdrawn.
+--   failed_chords  zset  the `saved` key of each resumable chord -> the time at which it failed
+--   failed_bytes   hash  the same keys -> the size of the chord in bytes, and '' -> their sum
 local results, extra, size, counted, dispatch, saved, failures, failed_chords, failed_bytes = unpack(KEYS)
 -- The longest time in seconds for which one of the failures can be retried. If the server has evicted it, 30 days apply.
 local longest = failures .. '-keep'
