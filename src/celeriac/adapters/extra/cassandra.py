@@ -266,7 +266,6 @@ class CassandraBackend(AtomicKeyValueBackend):
         self._update(key, lambda _: (value, ttl_s), probably_absent=True)
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
-        """Write only if the key still has `version`, or is absent for None. Return whether it was written."""
         # Celery's setting applies to results and groups, whose keys start with "celery-", and not to Celeriac's own
         # keys.
         if key.startswith(f"{self.prefix}celery-"):

@@ -139,7 +139,6 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
         self._request("PUT", self._path(key), self._document(key, value, ttl_s))
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
-        """Write only if the document still has `version`, or is absent for None. Return whether it was set."""
         path = f"{self._path(key)}?{version or 'op_type=create'}"
         return "error" not in self._request("PUT", path, self._document(key, value, ttl_s), {409})
 

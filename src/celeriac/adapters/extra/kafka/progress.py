@@ -3,8 +3,8 @@
 Kafka keeps one offset for each group and partition, and up to 4,096 characters of metadata beside it. The offset is
 that of the oldest unfinished record, which is all that Celery reads. The metadata describes the records after it.
 
-Only the member that owns a partition can commit its `PartitionState`. Two
-further values are stored as the metadata of commits, in groups of their own: a `Report` and a `Demand`.
+Only the member that owns a partition can commit its `PartitionState`. Two further values are stored as the metadata
+of commits, in groups of their own: a `Report` and a `Demand`.
 """
 
 from __future__ import annotations

@@ -177,7 +177,6 @@ class MongoBackend(AtomicKeyValueBackend):
         self._kv.replace_one({"_id": key}, _entry(key, value, ttl_s), upsert=True)
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
-        """Write only if the key still has `version`, or is absent for None. Return whether it was written."""
         if version is not None:
             return bool(self._kv.replace_one({"_id": key, "version": version}, _entry(key, value, ttl_s)).matched_count)
         try:

@@ -12,8 +12,8 @@ the request has read or written.
 A WAIT occupies its connection and its thread, which may also have to renew leases. It is therefore short in relation to
 a lease. After one has failed, the connection refuses further writes without sending them: at once during a short pause,
 and after that if another WAIT fails. While a replica is absent, only the first write of each connection therefore has
-an unknown outcome, and the later ones have certainly not been made.
-The exception is `SharedRedisConnection.write_best_effort`, whose caller would not repeat a refused write.
+an unknown outcome, and the later ones have certainly not been made. The exception is
+`SharedRedisConnection.write_best_effort`, whose caller would not repeat a refused write.
 """
 
 from __future__ import annotations

@@ -195,7 +195,7 @@ class SharedRedisConnection:
         self._lock = self._new_lock()
         self.conn.close()
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
     def _new_lock(self) -> ConnectionLock:
         return ConnectionLock(partial(_in_use_error, self.conn))

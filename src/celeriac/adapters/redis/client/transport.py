@@ -301,9 +301,7 @@ class RedisTransport:
             raise
 
     def is_stale(self) -> bool:
-        """Check without blocking whether the connection has closed or has unsolicited data. Call between exchanges
-        only.
-        """
+        """Between exchanges, check without blocking whether the connection has closed or has unsolicited data."""
         sock = self._sock
         if sock is None:
             return True

@@ -4,8 +4,8 @@
 -- Returns 'lost', 'short' if the longer lease was refused, or the positions in `tags` that are gone.
 --
 -- If `keys` is given, the owner's other claims are requeued. Recent ones are skipped, as their reply may be in transit.
---@include clock
 
+--@include clock
 --@include envelopes
 --@include wakeups
 --@include maxmemory

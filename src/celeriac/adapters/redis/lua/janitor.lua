@@ -5,10 +5,9 @@
 -- have to renew their leases, or 0 if the caller is too new to know of an outage; the seconds for which the caller
 -- would like to rest, or 0; the levels.
 -- If another process is the janitor, returns 0, the number of lease owners, 1 if tasks are parked, and the milliseconds
--- until a sweep is needed. Otherwise returns 1, or 2 if the caller may rest; the same three values;
--- some queues whose lanes to check; the numbers of overdue Celery claims, expired cancellations
--- and expired reply lists; and three lists: owners with an expired lease, dead owners whose inboxes are still checked,
--- and unusable keys.
+-- until a sweep is needed. Otherwise returns 1, or 2 if the caller may rest; the same three values; some queues whose
+-- lanes to check; the numbers of overdue Celery claims, expired cancellations and expired reply lists; and three lists:
+-- owners with an expired lease, dead owners whose inboxes are still checked, and unusable keys.
 --@include clock
 --@include envelopes
 --@include idle_consumers
