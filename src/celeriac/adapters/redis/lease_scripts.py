@@ -8,7 +8,6 @@ Values that are the same for every call in a process are prepended to the script
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
 from hashlib import sha1
 from typing import Any, NamedTuple
 
@@ -19,7 +18,7 @@ from celeriac._core.model.states import SUCCESS
 from celeriac._core.wire.result_formats import ResultFormats
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.records import record_of
-from celeriac.adapters.redis.client.scripts import Script, register_script, script
+from celeriac.adapters.redis.client.scripts import script_with_constants
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.dead_letters import IndexArguments
 from celeriac.adapters.redis.diagnostics import log_bad_keys
@@ -288,9 +287,9 @@ class LeaseScripts:
         }
         head = "".join(f"local {name} = {value}\n" for name, value in names.items())
 
-        self.settle_and_claim = _with_constants("settle_and_claim", head)
-        self.extend = _with_constants("extend", head)
-        self.recover = _with_constants("recover", head)
+        self.settle_and_claim = script_with_constants("settle_and_claim", head)
+        self.extend = script_with_constants("extend", head)
+        self.recover = script_with_constants("recover", head)
         self._key = keys.leases
 
     def settle_and_claim_command(
@@ -386,11 +385,6 @@ def parse_settle_reply(reply: Any) -> SettleReply:
     if bad_keys:
         log_bad_keys(bad_keys)
     return SettleReply._make((*fields, int(seconds) + int(micros) / 1e6, bad_keys))
-
-
-@lru_cache(maxsize=64)
-def _with_constants(name: str, head: str) -> Script:
-    return register_script(name, head + script(name).text)
 
 
 def _quoted(text: str) -> str:

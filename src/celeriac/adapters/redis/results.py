@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping, Sequence
-from functools import cache, lru_cache
+from functools import lru_cache
 from itertools import chain
 from typing import Any
 
@@ -20,7 +20,7 @@ from celeriac._core.wire.records import SAVED_GROUP
 from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of, value_of
-from celeriac.adapters.redis.client.scripts import Script, register_script, script
+from celeriac.adapters.redis.client.scripts import Script, script, script_with_constants
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.client.url import RedisAddress, merge_url_options
@@ -71,7 +71,8 @@ class RecordLayout(Struct, frozen=True):
 
     def script(self, name: str) -> Script:
         """Return a script that stores records, with the constant that ``records.lua`` needs."""
-        return _record_script(name, is_cluster=self.address.is_cluster)
+        constants = "local IS_CLUSTER = true\n" if self.address.is_cluster else "local IS_CLUSTER = false\n"
+        return script_with_constants(name, constants)
 
     def read(self, shared: SharedRedisConnection, ids: Sequence[str]) -> list[Record | None]:
         """Return the records of `ids` in order, with None for missing ones."""
@@ -100,11 +101,6 @@ class RecordLayout(Struct, frozen=True):
             if shared.eval_write(self.script("replace_record"), [key], [old or b"", value, expires_ms]):
                 return
         raise StoreUnavailable(f"the record of {record.id} changed {_SWAPS_MAX} times while it was written")
-
-
-@cache
-def _record_script(name: str, *, is_cluster: bool) -> Script:
-    return register_script(name, f"local IS_CLUSTER = {str(is_cluster).lower()}\n{script(name).text}")
 
 
 @lru_cache(maxsize=64)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 
 from msgspec import Struct
@@ -39,6 +39,12 @@ def script(name: str) -> Script:
     local functions may include one another.
     """
     return register_script(name, "\n".join(_lines(name, set())))
+
+
+@lru_cache(maxsize=64)
+def script_with_constants(name: str, constants: str) -> Script:
+    """Return a script with Lua text in front of it, such as the line ``local IS_CLUSTER = false``."""
+    return register_script(name, constants + script(name).text)
 
 
 def register_script(name: str, text: str) -> Script:
