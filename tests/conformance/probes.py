@@ -79,7 +79,7 @@ class RedisBrokerProbe:
         listeners = [one for found in broker._listeners._idle.values() for one in found]
         self._seen.update(listeners, broker._listeners._waiting, filter(None, [broker.wakeups.listener]))
         waits = sum(each.conn.trips + each.waits for listener in self._seen for each in listener._waiters.values())
-        return broker._shared.trips + broker._maintenance.trips + waits
+        return broker._shared.conn.trips + broker._maintenance.conn.trips + waits
 
 
 class AmqpBrokerProbe:

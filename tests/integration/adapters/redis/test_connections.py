@@ -337,11 +337,11 @@ def test_a_call_times_out_while_another_thread_holds_the_shared_connection(line,
 @pytest.mark.never_rerun
 def test_a_script_is_loaded_where_it_is_missing_and_never_sent_again(line):
     assert line.eval(ECHO, ["k"], [1]) == [b"k", b"1"]
-    before = line.trips
+    before = line.conn.trips
 
     assert line.eval(ECHO, ["k"], [b"\x00\xff"]) == [b"k", b"\x00\xff"]
 
-    assert line.trips == before + 1
+    assert line.conn.trips == before + 1
 
 
 @pytest.mark.never_rerun

@@ -219,19 +219,19 @@ def test_a_sweeper_that_is_not_the_janitor_rarely_contacts_the_server(store, mon
     line = SharedRedisConnection(RedisAddress.parse(store.url, {}))
     second = store.janitor("second", line=line)
     second.sweep()
-    trips = line.trips
+    trips = line.conn.trips
     for _ in range(100):
         second.sweep()
-    assert line.trips == trips
+    assert line.conn.trips == trips
     line.close()
 
 
 def test_an_idle_sweep_is_one_round_trip(store):
     janitor = store.janitor()
     janitor.sweep()
-    trips = store.line.trips
+    trips = store.line.conn.trips
     janitor.sweep()
-    assert store.line.trips == trips + 1
+    assert store.line.conn.trips == trips + 1
 
 
 @pytest.mark.parametrize(("owners", "pause_s"), [(50, 10), (500, 30)])

@@ -45,11 +45,11 @@ def together(far, proxy):
 
     def run(*calls, meanwhile=proxy.heal):
         with ThreadPoolExecutor(len(calls) + 1) as threads:
-            trips = far._shared.trips
+            trips = far._shared.conn.trips
             for pair in proxy.pairs:
                 pair.stall("to_client")
             threads.submit(far.publish, [message("ahead", "other")])
-            eventually(lambda: far._shared.trips > trips)
+            eventually(lambda: far._shared.conn.trips > trips)
             futures = []
             for call in calls:
                 futures.append(threads.submit(call if callable(call) else partial(far.publish, call)))
@@ -65,9 +65,9 @@ def test_waiting_senders_share_one_request_and_keep_their_order(far, together, o
     names = [f"m{number}" for number in range(8)]
     together([message("declares", **fields)])
     popped(outside)
-    trips = far._shared.trips
+    trips = far._shared.conn.trips
     assert together(*([message(name, **fields)] for name in names)) == [None] * 8
-    assert far._shared.trips - trips == 2
+    assert far._shared.conn.trips - trips == 2
     assert popped(outside) == names
 
 

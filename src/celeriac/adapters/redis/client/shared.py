@@ -77,11 +77,6 @@ class SharedRedisConnection:
         self._hooks: list[Hook] = []
         _shared_connections.add(self)
 
-    @property
-    def trips(self) -> int:
-        """The number of round trips made."""
-        return self.conn.trips
-
     def on_connected(self, hook: Hook) -> None:
         """Register a hook that runs after every connect, before any other command. If it raises, the connect fails."""
         self._hooks.append(hook)
