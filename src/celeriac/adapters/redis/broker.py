@@ -90,8 +90,8 @@ class RedisBroker(Broker):
         url: The broker URL.
         options: Celery's transport options, plus ``lease_s``, ``connect_timeout_s``, ``timeout_s``,
             ``publish_replicas``, ``blocking_connections``, ``dead_expires_s``, ``task_default_priority``,
-            ``result_backend`` (a mapping with the result backend's ``url`` and ``options``) and ``entities`` (a function
-            that returns the app's queues and exchanges).
+            ``result_backend`` (a mapping with the result backend's ``url`` and ``options``) and ``entities`` (a
+            function that returns the app's queues and exchanges).
 
     Raises:
         BrokerMisconfigured: The URL or an option is invalid.

@@ -2,8 +2,8 @@
 
 The body of a chord is sent when all its header tasks have ended. They end on different workers, so each worker adds its
 task's result to the chord's keys, and the one that adds the last result completes the chord
-(`celeriac.adapters.base.chords`). Some of these workers may be Celery's. Celeriac therefore counts in Celery's keys, and
-keeps what it needs beyond them in keys of its own.
+(`celeriac.adapters.base.chords`). Some of these workers may be Celery's. Celeriac therefore counts in Celery's keys,
+and keeps what it needs beyond them in keys of its own.
 
 The keys
 --------
@@ -20,7 +20,7 @@ The keys of a chord begin with the key of its group, ``celery-taskset-meta-ID``,
 | ``.celeriac:1:added-tasks`` | The ids of the tasks that Celeriac has added to ``.t``, so that none is added twice. |
 | ``.celeriac:1:failures`` | A hash with the entry of each failed task, by its member in ``.d``. |
 | ``.celeriac:1:results:TASK_ID`` | The entries, once this task has completed the chord. |
-| ``.celeriac:1:completed-by:TASK_ID`` | Says that this task has completed the chord, even if the entries have expired. |
+| ``.celeriac:1:completed-by:TASK_ID`` | Says that this task has completed the chord, even after the entries expire. |
 
 The *score* of a task is its index in the header, or "+inf" if it has none. It also sorts the entries in ``.j``.
 
@@ -34,8 +34,8 @@ returns all entries, and leaves the keys in one of two states.
   entries again. They are therefore moved to that task's ``results`` key, and ``.c`` becomes "done", as Celery would
   leave it.
 - If a header task has failed and can be retried, the chord has to complete a second time, perhaps on a Celery worker.
-  It therefore stays in Celery's keys, and is resumable: ``.t`` is increased by one, so that no worker finds it complete.
-  A retry withdraws its task's failure from the count, and withdrawing the last failure decreases ``.t`` again.
+  It therefore stays in Celery's keys, and is resumable: ``.t`` is increased by one, so that no worker finds it
+  complete. A retry withdraws its task's failure from the count, and withdrawing the last one decreases ``.t`` again.
 """
 
 from __future__ import annotations
@@ -221,8 +221,8 @@ class RedisChordStore(ChordStore):
     def read_stored(self, name: str) -> StoredChord | None:
         """Return a whole chord, given the name of one of its keys without the prefix of groups.
 
-        A migration scans the keys and passes each of them, but must get each chord only once. So only one key of a chord
-        gives a result: ``ID.celeriac:1:results:TASK_ID`` if its entries have been moved there, and otherwise ``ID.s``.
+        A migration scans the keys and passes each of them, but must get each chord only once. So only one key of a
+        chord gives a result: ``ID.celeriac:1:results:TASK_ID`` if its entries have been moved there, and else ``ID.s``.
         """
         group_id, is_complete, completed_by = name.partition(_RESULTS)
         if is_complete:
@@ -255,8 +255,8 @@ class RedisChordStore(ChordStore):
         failures = dict(zip(fields[::2], fields[1::2], strict=True))
         # In a resumable chord, this further field of the hash names the member that has completed the chord.
         completed_by = failures.pop(b"completed_by", None)
-        # `extra` is the sum of the tasks in `added`, one if the chord is resumable, and the tasks that Celery has added.
-        # Celery does not record their ids, so they become part of the header's size.
+        # `extra` is the sum of the tasks in `added`, one if the chord is resumable, and the tasks that Celery has
+        # added. Celery does not record their ids, so they become part of the header's size.
         unnamed = int(extra or 0) - len(added) - (completed_by is not None)
         return StoredChord(
             header=self._read_header(group_id, keys.size, int(size) + unnamed),

@@ -24,7 +24,7 @@ it. There may be hundreds of them, so each must try rarely.
 | Case | What happens |
 |---|---|
 | The janitor stops sweeping | Its term ends 1 s after its next sweep was due, and another process takes over. |
-| Another process is the janitor | The caller skips its sweeps for 0.2 s per worker, so that all make five a second. |
+| Another process is the janitor | The caller skips its sweeps for 0.2 s times the number of workers, up to 30 s. |
 
 When a process sweeps
 ---------------------

@@ -1,7 +1,7 @@
 -- The keys of a chord, and functions on its failures. chords.py describes the keys and when a chord is resumable.
 -- A script that includes this file has these KEYS:
 --   results (.j), extra (.t), size (.s), counted (.d), dispatch (.c), saved (the key of the group)
---   failures       hash  failed member of `counted` -> its entry. In a resumable chord, the further field 'completed_by'
+--   failures       hash  failed member of `counted` -> its entry. In a resumable chord, the field 'completed_by'
 --                        names the member that completed it, or is '' once that member's own failure is withdrawn.
 --   failed_chords  zset  the `saved` key of each resumable chord -> the time at which it failed
 --   failed_bytes   hash  the same keys -> the size of the chord in bytes, and '' -> their sum
