@@ -176,9 +176,10 @@ def read_letters(
     for some in batched(numbered, IDS_MAX):
         numbers = [number for _, number in some]
         # The metadata first: a letter that is removed in between is then missing, instead of lacking its metadata.
-        reads = [("HMGET", own_prefix + name, *numbers) for name in ("index:metadata", "dead-letters")]
+        keys = (f"{own_prefix}index:metadata", f"{own_prefix}dead-letters")
+        replies = shared.call_many([("HMGET", key, *numbers) for key in keys])
 
-        for (at, _), indexed, text in zip(some, *shared.call_many(reads), strict=True):
+        for (at, _), indexed, text in zip(some, *replies, strict=True):
             letter = None if text is None else parse_dead_letter(text, at)
             if letter is not None and (metadata := parse_metadata(indexed)):
                 error = base.decode_error(metadata.error.encode())

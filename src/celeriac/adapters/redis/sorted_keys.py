@@ -40,7 +40,7 @@ class RedisSortedKeys(SortedStore):
         """Return the values in the order of `keys`, with None for missing keys."""
         if not keys:
             return []
-        reads = [(b"HMGET", self._values, *keys), (b"ZMSCORE", self._keys, *keys)]
+        reads: list[Command] = [(b"HMGET", self._values, *keys), (b"ZMSCORE", self._keys, *keys)]
         values, scores = self._connection.shared.call_many(reads)
         return [None if score is None else value or b"" for value, score in zip(values, scores, strict=True)]
 
