@@ -21,7 +21,6 @@ from celeriac._core.wire.envelope import decode_envelope
 from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.base.records import record_of
-from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.keys import RedisKeys
@@ -92,8 +91,7 @@ class RedisDeadLetters:
         own_prefix = self._keys.own_prefix
         sets = [f"{own_prefix}{kind}:{queue}" for queue in queues for kind in ("dead", "parked")]
         numbered: list[tuple[float, bytes]] = []
-        replies = self._shared.run([("ZREVRANGE", name, 0, limit - 1, "WITHSCORES") for name in sets])
-        for response in check_replies(replies):
+        for response in self._shared.call_many([("ZREVRANGE", name, 0, limit - 1, "WITHSCORES") for name in sets]):
             numbered += [(float(at), number) for number, at in zip(response[::2], response[1::2], strict=True)]
         numbered.sort(reverse=True)
         del numbered[limit:]
@@ -102,8 +100,7 @@ class RedisDeadLetters:
     def parked_tasks(self) -> set[str]:
         """Return the names of the tasks that have parked messages."""
         bound_s = min(_PARKED_QUERY_S, self._shared.address.timeout_s)
-        response = self._shared.call("SMEMBERS", f"{self._keys.own_prefix}parked-tasks", timeout_s=bound_s)
-        return {name.decode("utf-8", "replace") for name in response}
+        return set(self._shared.names_in(f"{self._keys.own_prefix}parked-tasks", bound_s))
 
     def remove_expired(self, keep_s: float) -> int:
         """Delete a batch of dead letters older than `keep_s` seconds and return their number."""
@@ -179,9 +176,10 @@ def read_letters(
     for some in batched(numbered, IDS_MAX):
         numbers = [number for _, number in some]
         # The metadata first: a letter that is removed in between is then missing, instead of lacking its metadata.
-        replies = shared.run([("HMGET", own_prefix + name, *numbers) for name in ("index:metadata", "dead-letters")])
+        keys = (f"{own_prefix}index:metadata", f"{own_prefix}dead-letters")
+        replies = shared.call_many([("HMGET", key, *numbers) for key in keys])
 
-        for (at, _), indexed, text in zip(some, *check_replies(replies), strict=True):
+        for (at, _), indexed, text in zip(some, *replies, strict=True):
             letter = None if text is None else parse_dead_letter(text, at)
             if letter is not None and (metadata := parse_metadata(indexed)):
                 error = base.decode_error(metadata.error.encode())

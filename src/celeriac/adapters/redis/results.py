@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping, Sequence
-from functools import cache, lru_cache
+from functools import lru_cache
 from itertools import chain
 from typing import Any
 
@@ -15,13 +15,12 @@ from msgspec import Struct
 
 from celeriac._core.model.message import Record
 from celeriac._core.model.runs.context import get_current_run
-from celeriac._core.model.states import SUCCESS
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.records import SAVED_GROUP
 from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of, value_of
-from celeriac.adapters.redis.client.scripts import Script, register_script, script
+from celeriac.adapters.redis.client.scripts import Script, script, script_with_constants
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.client.url import RedisAddress, merge_url_options
@@ -56,16 +55,6 @@ class RecordLayout(Struct, frozen=True):
         formats = options.get("result_formats", JSON_ONLY)
         return cls(address, prefix, f"{prefix}{TASK_KEY}".encode(), ordered is None or bool(ordered), formats)
 
-    @property
-    def db(self) -> int:
-        """The database number."""
-        return self.address.db
-
-    @property
-    def store_id(self) -> str:
-        """An identifier of the key space."""
-        return self.address.store_id
-
     def key(self, task_id: str) -> bytes:
         """Return the key and channel name of a task's record. Saved groups also use Celery's key."""
         if SAVED_GROUP in task_id and task_id.startswith(SAVED_GROUP):  # the first test is much faster
@@ -82,7 +71,8 @@ class RecordLayout(Struct, frozen=True):
 
     def script(self, name: str) -> Script:
         """Return a script that stores records, with the constant that ``records.lua`` needs."""
-        return _record_script(name, is_cluster=self.address.is_cluster)
+        constants = "local IS_CLUSTER = true\n" if self.address.is_cluster else "local IS_CLUSTER = false\n"
+        return script_with_constants(name, constants)
 
     def read(self, shared: SharedRedisConnection, ids: Sequence[str]) -> list[Record | None]:
         """Return the records of `ids` in order, with None for missing ones."""
@@ -94,17 +84,12 @@ class RecordLayout(Struct, frozen=True):
             for task_id, value in zip(ids, chain.from_iterable(replies), strict=True)
         ]
 
-    def store_over_compressed(self, shared: SharedRedisConnection, records: Sequence[Record]) -> None:
-        """Store records whose keys hold a compressed value, which a script cannot check for SUCCESS.
+    def store_unless(self, shared: SharedRedisConnection, record: Record, kept_states: Collection[str]) -> None:
+        """Store a record unless the present one has one of these states.
 
         Raises:
-            StoreUnavailable: The connection failed, or a record kept changing.
+            StoreUnavailable: The connection failed, or the record kept changing.
         """
-        for record in records:
-            self.store_unless(shared, record, (SUCCESS,))
-
-    def store_unless(self, shared: SharedRedisConnection, record: Record, kept_states: Collection[str]) -> None:
-        """Store a record unless the present one has one of these states. Raises like `store_over_compressed`."""
         key, value, expires_ms = self.args(record)
         for _ in range(_SWAPS_MAX):
             old = shared.call(b"GET", key)
@@ -116,11 +101,6 @@ class RecordLayout(Struct, frozen=True):
             if shared.eval_write(self.script("replace_record"), [key], [old or b"", value, expires_ms]):
                 return
         raise StoreUnavailable(f"the record of {record.id} changed {_SWAPS_MAX} times while it was written")
-
-
-@cache
-def _record_script(name: str, *, is_cluster: bool) -> Script:
-    return register_script(name, f"local IS_CLUSTER = {str(is_cluster).lower()}\n{script(name).text}")
 
 
 @lru_cache(maxsize=64)

@@ -44,8 +44,8 @@ class SharedRedisConnection:
     connection. If a request was sent but not answered, the exception has `maybe_done` set and the caller decides.
 
     A write that a job or a caller relies on goes through `write`, `call_write` or `eval_write`, which wait for the
-    replicas of ``publish_replicas``. `run`, `call` and `eval` never wait. They are for reads, and for writes that are
-    repeated anyway or may be lost: renewals of leases, maintenance, statistics and progress.
+    replicas of ``publish_replicas``. `run`, `call`, `call_many` and `eval` never wait. They are for reads, and for
+    writes that are repeated anyway or may be lost: renewals of leases, maintenance, statistics and progress.
     """
 
     def __init__(self, address: RedisAddress, name: str = "") -> None:
@@ -61,7 +61,8 @@ class SharedRedisConnection:
         """Whether it may connect. A broker clears this while it is closed, so that every request fails."""
 
         self._lock = self._new_lock()
-        self._used_at = 0.0
+        self.answered_at = 0.0
+        """The monotonic time of the server's last reply."""
         self._trust_s = 0.0 if address.master_name or address.is_failover_list else _TRUST_S
         """For how long after its last use the connection is used again without a check."""
 
@@ -76,19 +77,9 @@ class SharedRedisConnection:
         self._hooks: list[Hook] = []
         _shared_connections.add(self)
 
-    @property
-    def trips(self) -> int:
-        """The number of round trips made."""
-        return self.conn.trips
-
     def on_connected(self, hook: Hook) -> None:
         """Register a hook that runs after every connect, before any other command. If it raises, the connect fails."""
         self._hooks.append(hook)
-
-    @property
-    def answered_at(self) -> float:
-        """The monotonic time of the server's last reply."""
-        return self._used_at
 
     def check_enabled(self) -> None:
         """Raise `StoreUnavailable` if the broker is closed."""
@@ -96,20 +87,22 @@ class SharedRedisConnection:
             raise StoreUnavailable("the Redis broker is closed; call open() first")
 
     @shielded
-    def open(self, timeout_s: float | None = None) -> None:
+    def open(self) -> None:
         """Connect unless already connected. Raises `StoreUnavailable` or `StoreMisconfigured`."""
-        bound_s = timeout_s or self.address.connect_timeout_s
+        bound_s = self.address.connect_timeout_s
         self._lock.run(bound_s, lambda: self._ensure_connected(time.monotonic() + bound_s))
 
     def call(self, *args: Argument, timeout_s: float | None = None) -> Any:
         """Run one command and return its reply. An error reply raises the matching store exception."""
         return check_replies(self.run((args,), timeout_s), self.conn.where)[0]
 
-    def eval(
-        self, script: Script, keys: Sequence[Argument], args: Sequence[Argument], timeout_s: float | None = None
-    ) -> Any:
+    def call_many(self, commands: Sequence[Command], timeout_s: float | None = None) -> list[Any]:
+        """Do as `call` for several commands, in one round trip. Without commands, it makes no request."""
+        return check_replies(self.run(commands, timeout_s)) if commands else []
+
+    def eval(self, script: Script, keys: Sequence[Argument], args: Sequence[Argument]) -> Any:
         """Run a script, loading it if necessary, and return its reply. An error reply raises a store exception."""
-        return self.call(*script.command(keys, args), timeout_s=timeout_s)
+        return self.call(*script.command(keys, args))
 
     def call_write(self, *args: Argument, timeout_s: float | None = None) -> Any:
         """Do as `call`, and wait for the replicas as `write` does."""
@@ -127,6 +120,10 @@ class SharedRedisConnection:
             yield keys
             if cursor == b"0":
                 return
+
+    def names_in(self, key: str, timeout_s: float | None = None) -> list[str]:
+        """Return the members of a set as sorted text."""
+        return sorted(name.decode("utf-8", "replace") for name in self.call("SMEMBERS", key, timeout_s=timeout_s))
 
     def server_time(self) -> float:
         """Return the server's time in POSIX seconds."""
@@ -193,7 +190,7 @@ class SharedRedisConnection:
         self._lock = self._new_lock()
         self.conn.close()
 
-    # ---------------------------------------------------------------- inside
+    # ---------------------------------------------------------------- internals
 
     def _new_lock(self) -> ConnectionLock:
         return ConnectionLock(partial(_in_use_error, self.conn))
@@ -203,7 +200,7 @@ class SharedRedisConnection:
         deadline = now + bound_s
         conn = self.conn
         was_open = conn.is_open
-        is_trusted = was_open and now - self._used_at <= self._trust_s
+        is_trusted = was_open and now - self.answered_at <= self._trust_s
         if not is_trusted or now >= self._check_at:
             was_open = self._ensure_connected(deadline)
 
@@ -224,7 +221,7 @@ class SharedRedisConnection:
             replies = self._retry_recoverable(commands, replies, deadline)
 
         done_at = time.monotonic()
-        self._used_at = done_at
+        self.answered_at = done_at
         if done_at - now > SLOW_S:
             self._wary_until = done_at + _WARY_FOR_S
             self._check_at = 0.0
