@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from celeriac._core.engine.effects import RecallJobs, RequestMessages, RunJobs, Settle
 from celeriac._core.engine.events import (
@@ -10,9 +11,11 @@ from celeriac._core.engine.events import (
     Delivered,
     JobFinished,
     JobsReturned,
+    JobsSucceeded,
     LeaseLost,
     Now,
     PrefetchChanged,
+    ResizeRequested,
     TasksCancelled,
 )
 from celeriac._core.engine.handling import handle_events, wake_at
@@ -67,6 +70,14 @@ def test_the_reserve_starts_with_one_job_per_slot_and_doubles_at_most(driver):
         asked.append(node.asked())
         jobs = node.deliver(*["late"] * node.asked())
     assert asked == [2, 4, 8, 16, 32, 64]
+
+
+def test_the_depth_of_a_new_child_grows_from_its_number_of_slots(driver):
+    node = driver(slots=4)
+    node.up(slots=4)
+    assert node.asked() == 4
+    work_off(node, node.deliver(*["late"] * 4), 0.0001)
+    assert node.asked() == 8
 
 
 def test_the_reserve_is_about_a_tenth_of_a_second_of_work(driver):
@@ -126,6 +137,51 @@ def test_large_follow_ups_keep_the_depth_small_although_commits_are_slow(driver)
     assert node.state.children[1].depth == 1
 
 
+def depth_after_slow_commits(node, each_s, *, body_bytes=0, round_s=0.3, is_batched=False):
+    """Let child 1 finish its jobs in rounds, of which a commit takes 0.3 seconds each. Return its depth then."""
+    for _ in range(12):
+        arrivals = []
+        for _ in range(node.asked()):
+            arrival = node.arrival()
+            message = replace(arrival.delivery.message, body=bytes(body_bytes))
+            arrivals.append(replace(arrival, delivery=replace(arrival.delivery, message=message)))
+        node.handle_events(Delivered(tuple(arrivals)))
+
+        node.t += round_s
+        finished = [JobFinished(1, job.seq, "SUCCESS", Ack(), each_s) for job in node.jobs()]
+        events = [JobsSucceeded(1, finished)] if is_batched else finished
+        node.effects = handle_events(node.state, events, Now(node.t, node.t, busy_s=0.3))
+    return node.state.children[1].depth
+
+
+@pytest.mark.parametrize("is_batched", [False, True])
+def test_large_arguments_keep_the_depth_small_although_commits_are_slow(driver, is_batched):
+    node = driver()
+    node.up()
+    assert depth_after_slow_commits(node, 0.0001, body_bytes=400_000, is_batched=is_batched) == 4
+
+
+def test_the_time_beyond_a_slow_commit_counts_as_the_time_of_the_jobs(driver):
+    node = driver()
+    node.up()
+    assert depth_after_slow_commits(node, 0.0001, round_s=0.8) == 1
+
+
+def test_after_a_slow_commit_the_jobs_of_several_slots_count_as_having_run_together(driver):
+    node = driver(slots=4)
+    node.up(slots=4)
+    assert depth_after_slow_commits(node, 0.009) == 44
+
+
+@pytest.mark.parametrize("each_s", [0.0001, 1.0])
+def test_a_pinned_prefetch_is_for_each_slot_however_long_the_jobs_take(driver, each_s):
+    node = driver(slots=2, prefetch_multiplier=3)
+    node.up(slots=2)
+    assert node.asked() == 6
+    work_off(node, node.deliver(*["late"] * 6), each_s)
+    assert node.asked() == 6
+
+
 def test_a_pinned_prefetch_is_exact(driver):
     node = driver(prefetch_multiplier=4)
     node.up()
@@ -148,6 +204,35 @@ def test_a_changed_prefetch_is_exact_also_behind_long_jobs(driver, multiplier, e
     assert (node.asked(), node.state.asked, list(node.items())) == (None, 0, [])
     node.finished(jobs[0])
     assert node.asked() == 1
+
+
+def test_a_changed_prefetch_counts_the_slots_of_all_children(driver):
+    node = driver(children=2, prefetch_multiplier=3)
+    node.up(1, 2)
+    node.handle_events(PrefetchChanged(1))
+    assert node.asked() == 7
+
+
+def test_a_changed_prefetch_follows_the_size_of_the_pool(driver):
+    node = driver(slots=2, prefetch_multiplier=3)
+    node.up(slots=2)
+    node.handle_events(PrefetchChanged(1), ResizeRequested(1, slots=4))
+    assert node.asked() == 13
+
+
+def test_jobs_without_a_slot_are_handed_back_again_once_a_changed_prefetch_is_undone(driver):
+    node = driver()
+    node.up()
+    node.handle_events(PrefetchChanged(1), PrefetchChanged(None))
+    node.deliver("late", "late")
+    node.tick(0.031)
+    assert node.item().verdict == Requeue()
+
+
+def test_an_unlimited_prefetch_covers_more_slots_than_the_greatest_depth(driver):
+    node = driver(slots=4, prefetch_multiplier=0, depth_max=2)
+    node.up(slots=4)
+    assert node.state.children[1].depth == 4
 
 
 def test_an_unlimited_prefetch_takes_up_to_the_greatest_depth(driver):
@@ -227,6 +312,27 @@ def test_a_recalled_failure_path_waits_for_longer_than_other_jobs(driver):
     assert not node.items()
 
 
+def test_a_recalled_job_that_is_already_acknowledged_waits_in_the_node(driver):
+    node = driver(slots=2)
+    node.up(slots=2)
+    (running,) = node.deliver("late")
+    node.deliver("once")
+    node.handle_events(Confirmed((node.item().receipt,), ()))
+    (acknowledged,) = node.jobs()
+
+    # The job loses its slot before it starts, and so is queued behind the running one.
+    node.handle_events(ResizeRequested(1, slots=1))
+    node.tick(0.051)
+    assert node.of(RecallJobs) == [RecallJobs(1, (acknowledged.seq,))]
+
+    node.handle_events(JobsReturned(1, (acknowledged.seq,)))
+    assert not node.items()
+    node.tick(10.0)
+    assert not node.items()
+    node.finished(running)
+    assert node.jobs() == [acknowledged]
+
+
 def test_surplus_deliveries_are_run_or_requeued(driver):
     node = driver()
     node.up()
@@ -260,6 +366,29 @@ def test_a_job_reserved_for_too_long_is_recalled_even_if_no_job_overruns(driver)
         node.tick()
         recalled = recalled or bool(node.of(RecallJobs))
     assert recalled
+
+
+def test_a_child_that_makes_progress_keeps_its_queued_jobs_for_twice_the_reserve(driver):
+    node = driver()
+    node.up()
+    jobs = reserve(node, 0.001)
+    sent_at = node.t
+    while not node.of(RecallJobs):
+        work_off(node, [jobs.pop(0)], 0.01)
+    # The engine sees the wait at its next check.
+    assert 0 <= node.t - sent_at - 2 * node.policy.reserve_s + 1e-6 <= node.policy.overrun_s
+
+
+def test_a_child_whose_jobs_have_left_without_finishing_is_not_checked_again(driver):
+    node = driver()
+    node.up()
+    # The second job comes shortly before the check, so the child does not overrun then.
+    for after_s in (0.0, 0.04):
+        node.t += after_s
+        node.deliver("once")
+        node.handle_events(Confirmed((), (node.item().receipt,)))
+    node.tick_when_due()
+    assert wake_at(node.state, node.now()) is None
 
 
 def test_an_idle_engine_needs_no_tick(driver):
@@ -426,6 +555,21 @@ def test_short_jobs_are_still_claimed_in_batches_if_half_of_the_reserve_covers_t
     node = driver()
     work_at_distance(node, 0.001, 0.01)
     assert node.state.children[1].lead == 0
+
+
+def test_short_jobs_get_a_lead_if_only_the_whole_reserve_covers_the_distance(driver):
+    node = driver()
+    work_at_distance(node, 0.001, 0.03)
+    assert node.state.children[1].lead == pytest.approx(60, abs=1)
+
+
+@pytest.mark.parametrize(("run_s", "lead"), [(1.2, 1), (2.0, 0)])
+def test_a_job_is_too_long_for_a_lead_by_its_own_run_time_and_not_by_the_pace_of_all_slots(driver, run_s, lead):
+    node = driver(slots=4)
+    node.up(slots=4)
+    node.handle_events(Delivered(tuple(node.arrival() for _ in range(4)), 0.08))
+    work_off(node, node.jobs(), run_s / 4)
+    assert node.state.children[1].lead == lead
 
 
 def test_the_lead_is_bounded_by_the_greatest_depth(driver):
