@@ -49,6 +49,7 @@ from typing import Union
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._core.engine.events import Confirmed
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.errors import (
     AccessDenied,
@@ -88,18 +89,7 @@ class Arrived(Struct, frozen=True, gc=False):
     """How long it takes at present to commit an outcome and get the next message. The prefetch has to cover that."""
 
 
-class Committed(Struct, frozen=True, gc=False):
-    """The broker's answer for jobs that must not start before it has acknowledged them or recorded their start.
-
-    The node passes it to the engine as a `Confirmed` event. The jobs in `done` may start. The node no longer holds the
-    messages in `stale`.
-    """
-
-    done: tuple[Receipt, ...]
-    stale: tuple[Receipt, ...]
-
-
-ConsumerEvent = Union[Arrived, Committed]
+ConsumerEvent = Union[Arrived, Confirmed]
 
 
 class _SelectiveRequest(ClaimRequest, frozen=True, gc=False):
@@ -325,12 +315,12 @@ class BrokerConsumer:
         self.pending_start_records.append(receipt)
         self._advance_soon()
 
-    def record_pending_starts(self) -> Committed:
+    def record_pending_starts(self) -> Confirmed:
         """Record the start of all `pending_start_records`, and return which of them may run."""
         receipts = self.pending_start_records
         self.pending_start_records = []
         stale = tuple(self._broker.record_start(receipts))
-        return Committed(done=tuple(receipt for receipt in receipts if receipt not in stale), stale=stale)
+        return Confirmed(done=tuple(receipt for receipt in receipts if receipt not in stale), stale=stale)
 
     def count_chords(self) -> None:
         """Count the header results that children have left to the node now, if the store is available."""
@@ -513,7 +503,7 @@ class BrokerConsumer:
             self._keep_rejected(commit)
         return commit.settled.deliveries
 
-    def _confirmed(self, commit: Commit) -> Committed:
+    def _confirmed(self, commit: Commit) -> Confirmed:
         """Return which acknowledgements of at-most-once tasks are committed, so that these may start."""
         stale = commit.settled.stale
         uncommitted = {settlement.receipt for settlement in (*self._rejected, *commit.left)}
@@ -521,7 +511,7 @@ class BrokerConsumer:
         self._confirm = {receipt for receipt in self._confirm if receipt in uncommitted}
         if committed:
             self._broker.flush_acks()
-        return Committed(committed, stale)
+        return Confirmed(committed, stale)
 
     def _keep_rejected(self, commit: Commit) -> None:
         """Keep the settlements that the store has rejected for a later retry."""

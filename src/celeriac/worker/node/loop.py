@@ -72,7 +72,7 @@ from celeriac.worker.control.service import ControlService
 from celeriac.worker.health import NodeStatus, pools_without_child
 from celeriac.worker.log import log_engine_message, warn_of_blocked_loop, warn_of_memory
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS
-from celeriac.worker.node.consumer import Arrived, BrokerConsumer, Committed
+from celeriac.worker.node.consumer import Arrived, BrokerConsumer
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.deferred import is_likely_to_need_store
 from celeriac.worker.node.gathering import Gathering
@@ -347,7 +347,9 @@ class Node:
                     self._from_mailbox(events)
                 events.append(self._arrived(result.deliveries, result.refill_s))
             else:
-                events.append(self._confirmed(result))
+                for receipt in result.stale:
+                    self._claimed_deliveries.pop(receipt, None)
+                events.append(result)
         return events
 
     def _answer_control_requests(self) -> None:
@@ -799,11 +801,6 @@ class Node:
             # A durable task needs its message to be resumed where it has failed, so that becomes a dead letter.
             return replace(verdict, failed=False, by_task=False)
         return Ack()
-
-    def _confirmed(self, committed: Committed) -> ev.Confirmed:
-        for receipt in committed.stale:
-            self._claimed_deliveries.pop(receipt, None)
-        return ev.Confirmed(committed.done, committed.stale)
 
     def _write_records(self, events: Sequence[ev.Event]) -> None:
         """Write STARTED and later intermediate states. They are informational, so a failure is only logged.

@@ -8,11 +8,12 @@ import uuid
 import pytest
 from msgspec.structs import replace
 
+from celeriac._core.engine.events import Confirmed
 from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac._core.model.message import Ack, Bury, Message, Settlement
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.worker.node.committer import Committer
-from celeriac.worker.node.consumer import BrokerConsumer, Committed
+from celeriac.worker.node.consumer import BrokerConsumer
 
 
 class Picky(MemoryBroker):
@@ -82,7 +83,7 @@ def test_a_refused_settlement_is_retried_while_the_others_are_committed_and_repo
     broker.refuses = {held[1]}
     link.settle([Settlement(held[0], Ack()), Settlement(held[1], verdict), Settlement(held[2], Ack())], held)
     (event,) = link.advance()
-    assert isinstance(event, Committed)
+    assert isinstance(event, Confirmed)
     assert set(event.done) == {held[0], held[2]}
     assert event.stale == ()
     assert link.pending == 1
