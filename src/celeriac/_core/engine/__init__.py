@@ -63,8 +63,8 @@ Plain jobs
 
 Most tasks use no option that needs a decision for each message, and a short task would spend much of its time in the
 tests for those options. Such tasks and their messages are called plain, and `plain.py` has the list of what they may
-use. It turns the plain messages of a claim into one `DeliveryBatch`, and their successes return to the engine as one
-event. Each of them is still an ordinary job, so a crash or a revocation finds it where it finds any other (ADR 79).
+use. The plain messages of a claim are queued together, and their successes return to the engine as one event. Each of
+them is still an ordinary job, so a crash or a revocation finds it where it finds any other (ADR 79).
 
 Crashes
 -------

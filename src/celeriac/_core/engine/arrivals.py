@@ -37,7 +37,7 @@ from celeriac._core.engine.blocked_queues import note_streak
 from celeriac._core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac._core.engine.events import Arrival, Delivered, KeptPermitsFound, Now
 from celeriac._core.engine.kept_permits import UNANSWERED, look_for_kept_permits, may_have_kept_permits, note_holder
-from celeriac._core.engine.plain import DeliveryBatch, split_claim
+from celeriac._core.engine.plain import split_claim
 from celeriac._core.engine.pool_use import note_use
 from celeriac._core.engine.search import learn_lanes
 from celeriac._core.engine.settle import ACK, BACK, move_to_lane, revocation_of, schedule_failure_path, settle_arrival
@@ -88,7 +88,7 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: EngineOutp
     limited: list[InFlightJob] = []
 
     for part in split_claim(state, event.arrivals, requeue_at):
-        if isinstance(part, DeliveryBatch):
+        if isinstance(part, list):
             _queue_batch(state, part)
             continue
 
@@ -174,13 +174,13 @@ def _learn_for_several_pools(state: EngineState, event: Delivered, first_seq: in
         learn_lanes(state, event.arrivals)
 
 
-def _queue_batch(state: EngineState, batch: DeliveryBatch) -> None:
+def _queue_batch(state: EngineState, jobs: list[InFlightJob]) -> None:
     """Add plain jobs to the backlogs of their pools."""
-    if state.mixed and any(job.task.pool for job in batch.jobs):
-        for job in batch.jobs:
+    if state.mixed and any(job.task.pool for job in jobs):
+        for job in jobs:
             state.pool_of(job.task).backlog.append(job)
     else:
-        state.default_pool.backlog.extend(batch.jobs)
+        state.default_pool.backlog.extend(jobs)
 
 
 def _requeue_time(state: EngineState, now: Now) -> float:

@@ -23,8 +23,6 @@ from collections.abc import Iterator, Sequence
 from itertools import count, groupby, repeat
 from operator import attrgetter
 
-from msgspec import Struct
-
 from celeriac._core.engine.events import Arrival
 from celeriac._core.engine.state import EngineState, InFlightJob
 from celeriac._core.model.calls.hidden import ENCRYPTED_TEXT
@@ -56,12 +54,6 @@ _DEFAULTS = _other_options(TaskPolicy(""))
 _head_of = attrgetter("head")
 
 
-class DeliveryBatch(Struct, frozen=True, gc=False):
-    """The jobs of consecutive plain messages of one claim, which `split_claim` yields to `on_delivered`."""
-
-    jobs: list[InFlightJob]
-
-
 def is_plain_task(task: TaskPolicy) -> bool:
     """Return whether a task has only allowed options, and is acknowledged after its run."""
     return task.acks_late is not False and _other_options(task) == _DEFAULTS
@@ -69,8 +61,8 @@ def is_plain_task(task: TaskPolicy) -> bool:
 
 def split_claim(
     state: EngineState, arrivals: Sequence[Arrival], requeue_at: float
-) -> Iterator[DeliveryBatch | Arrival]:
-    """Yield the plain messages of a claim as batches, and each other message by itself, in the order of the claim."""
+) -> Iterator[list[InFlightJob] | Arrival]:
+    """Yield the jobs of consecutive plain messages as a list, and each other message by itself, in the claim's order."""
     names = _names_if_plain(arrivals)
     tasks: dict[str | None, TaskPolicy] = {}
     for name in set(names):
@@ -92,7 +84,7 @@ def split_claim(
         state.next_seq += len(part)
         policies = map(tasks.__getitem__, part_names)
         jobs = map(InFlightJob, seqs, part, map(_head_of, part), policies, repeat(requeue_at), repeat(is_plain))
-        yield DeliveryBatch(list(jobs))
+        yield list(jobs)
 
 
 def _names_if_plain(arrivals: Sequence[Arrival]) -> list[str | None]:
