@@ -97,9 +97,7 @@ def mark_for_kill(state: EngineState, child: ChildState, seq: int, now: Now, out
     if not child.pool_state.policy.in_main:  # the successor of the main process cannot start beside it
         _replace_early(state, child, out)
 
-    unstarted = unstarted_jobs(child)
-    if unstarted:
-        recall(child, unstarted, out)
+    recall(child, unstarted_jobs(child), out)
     state.alarm(now.monotonic + NEIGHBOURS_S, STUCK, child.id, seq)
 
 
@@ -135,9 +133,7 @@ def begin_retirement(state: EngineState, child: ChildState, now: Now, out: Engin
     if not child.pool_state.shared:  # it runs one job at a time, and that job has just finished
         return
     # The child returns the jobs that it had when it decided. Those still in transit must be recalled.
-    unstarted = unstarted_jobs(child)
-    if unstarted:
-        recall(child, unstarted, out)
+    recall(child, unstarted_jobs(child), out)
     if child.in_flight:
         _replace_early(state, child, out)
 

@@ -214,7 +214,9 @@ def _stop_awaiting(state: EngineState, job: InFlightJob, *, keep: bool) -> Child
 
 
 def recall(child: ChildState, jobs: Sequence[InFlightJob], out: EngineOutput) -> None:
-    """Ask a child to return those of these jobs that it has not started."""
+    """Ask a child to return those of these jobs that it has not started. Do nothing if there are no jobs."""
+    if not jobs:
+        return
     for job in jobs:
         job.phase = "recalled"
     seqs = tuple(job.seq for job in jobs)

@@ -53,8 +53,7 @@ def on_stop(state: EngineState, event: StopRequested, now: Now, out: EngineOutpu
             continue
         # An acknowledged job cannot return to the broker. It was given an idle slot and starts immediately.
         jobs = [job for job in unstarted_jobs(child) if not job.acked and not job.is_failure_path]
-        if jobs:
-            recall(child, jobs, out)
+        recall(child, jobs, out)
 
     _empty_backlogs(state, out)
 
@@ -145,8 +144,7 @@ def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: EngineOutpu
             interrupt_for_shutdown(child, job, now, out)
     if is_first:
         unstarted = [job for job in unstarted_jobs(child) if not job.is_failure_path]
-        if unstarted:
-            recall(child, unstarted, out)
+        recall(child, unstarted, out)
 
 
 def _empty_backlogs(state: EngineState, out: EngineOutput) -> None:

@@ -617,8 +617,7 @@ def on_pauses(state: EngineState, event: PausesChanged, _now: Now, out: EngineOu
             queue.remove(job)
             hand_back(out, job)
     for child in state.children.values():
-        if unstarted := paused_among(unstarted_jobs(child)):
-            recall(child, unstarted, out)
+        recall(child, paused_among(unstarted_jobs(child)), out)
 
 
 def _change_limits(state: EngineState, old_policy: TaskPolicy, limits: TaskLimits) -> TaskPolicy:

@@ -56,10 +56,7 @@ def adjust_children(state: EngineState, pool: PoolState, now: Now, out: EngineOu
         pool.hosts.remove(child)
         pool.spares.append(child)
         start_idle_timer(state, child, now)
-
-        unstarted = unstarted_jobs(child)
-        if unstarted:
-            recall(child, unstarted, out)
+        recall(child, unstarted_jobs(child), out)
 
 
 def swap_with_spare(state: EngineState, child: ChildState, now: Now) -> None:
@@ -153,11 +150,10 @@ def _resize(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) ->
     for child in staying_children[: max(0, -missing_count)]:
         child.replace = False
         child.leaving = True
-        unstarted = unstarted_jobs(child)
-        if not child.up:
+        if child.up:
+            recall(child, unstarted_jobs(child), out)
+        else:
             kill(child, out)
-        elif unstarted:
-            recall(child, unstarted, out)
         leave_if_empty(state, child, now, out)
 
 

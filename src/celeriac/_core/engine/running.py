@@ -469,8 +469,7 @@ def _cancel_in_child(
             stop_revoked(state, child, job, event, now, out)
         elif job.phase == "pending":
             jobs_to_recall.append(job)
-    if jobs_to_recall:
-        recall(child, jobs_to_recall, out)
+    recall(child, jobs_to_recall, out)
 
 
 def on_terminated_to_keep(state: EngineState, event: TasksTerminatedToKeep, now: Now, out: EngineOutput) -> None:
@@ -515,5 +514,4 @@ def on_lease_lost(state: EngineState, event: LeaseLost, now: Now, out: EngineOut
                 interrupt_job(state, child, job, now, out)
             elif job.phase == "pending":
                 jobs_to_recall.append(job)
-        if jobs_to_recall:
-            recall(child, jobs_to_recall, out)
+        recall(child, jobs_to_recall, out)
