@@ -1,13 +1,19 @@
-"""The engine's events in the form in which a node passes them."""
+"""The engine's events in the form in which a node passes them, and the time of its next tick."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import groupby
 
-from celeriac._core.engine.events import Event, JobFinished, JobsSucceeded
+from celeriac._core.engine.events import Event, JobFinished, JobsSucceeded, Now
+from celeriac._core.engine.state import EngineState
 from celeriac._core.model.message import Ack
 from celeriac._core.model.states import SUCCESS
+
+
+def wake_at(state: EngineState, now: Now) -> float | None:
+    """Return the monotonic time at which a node passes the next `Tick`, or None if no timer is pending."""
+    return None if state.wake_at is None else max(state.wake_at, now.monotonic)
 
 
 def in_batches(events: Sequence[Event]) -> list[Event]:

@@ -59,10 +59,6 @@ class Recorder(NodeObserver):
     def on_settled(self, item, delivery):
         self.tasks[delivery.message.id].append(f"settled {type(item.verdict).__name__}")
 
-    def on_child_lost(self, child, status, running):
-        for job in running:
-            self.tasks[job.head.id].append("child lost")
-
 
 @pytest.fixture
 def recorder(monkeypatch):

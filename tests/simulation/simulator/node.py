@@ -38,7 +38,7 @@ from celeriac._core.model.message import Delivery, Head, Receipt
 from simulation.simulator.child import SimChild
 from simulation.simulator.plan import TASKS
 from simulation.simulator.world import WALL, Fact, SimWorld
-from support.engine_events import in_batches
+from support.engine_events import in_batches, wake_at
 
 RENEW_S = 2.0
 """A node renews its lease this often."""
@@ -124,7 +124,7 @@ class SimNode:
         events = self._inbox
         self._inbox = []
         now = self._time()
-        wake = engine.wake_at(self.state, now)
+        wake = wake_at(self.state, now)
         if wake is not None and wake <= now.monotonic:
             marks: list[JobStarted] = []
             for child in self.children.values():
@@ -138,7 +138,7 @@ class SimNode:
                         self._tell("knows_lost", receipt=receipt)
                 elif isinstance(event, StopRequested):
                     self._tell("stopping")
-        wake = engine.wake_at(self.state, now)
+        wake = wake_at(self.state, now)
         if wake is not None and self.alive:
             # A real shell sleeps at least a little, too: time must pass.
             self._pump_soon(max(wake, now.monotonic + 1e-6))

@@ -171,15 +171,6 @@ def handle_events(state: EngineState, events: Sequence[Event], now: Now) -> list
     return effects
 
 
-def wake_at(state: EngineState, now: Now) -> float | None:
-    """Return the monotonic time by which `handle_events` needs a `Tick`, or None if no timer is pending.
-
-    Before that `Tick`, the node must read its children's slot table and report new starts as `JobStarted`.
-    """
-    due_at = state.wake_at
-    return None if due_at is None else max(due_at, now.monotonic)
-
-
 def _handle_due(state: EngineState, now: Now, out: EngineOutput) -> None:
     """Handle the timers and limits that are due after the events of a pass."""
     # Avoid calls that have nothing to do, because this runs several times per task on an idle worker.

@@ -319,11 +319,6 @@ class ChildState:
         """The job numbers of each recall that the child has not yet answered, the oldest recall first."""
 
     @property
-    def pool(self) -> str:
-        """The name of the child's pool."""
-        return self.pool_state.name
-
-    @property
     def takes_jobs(self) -> bool:
         """Whether the child has started and is not on its way out."""
         return self.up and not self.leaving

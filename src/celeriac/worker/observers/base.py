@@ -112,12 +112,6 @@ class NodeObserver:
     def on_killed(self, job: InFlightJob, pid: int, at: float | None, log: bytes) -> None:
         """A run has ended with its process, with its monotonic start and its `LogTail.data`. Its state follows."""
 
-    def on_child_lost(self, child: int, status: str, running: Sequence[InFlightJob]) -> None:
-        """A child has exited, with a `status` such as ``signal 9 (SIGKILL)``. `running` has its unfinished jobs.
-
-        An orderly exit, as in a shutdown, is reported too, with ``exit code 0``.
-        """
-
     def flush(self) -> None:
         """An iteration of the event loop is over. Pass on what was collected during it."""
 
@@ -328,7 +322,7 @@ class Observers:
                 self._tell_rows(observer.on_settled, rows)
 
     def child_lost(self, gone: ChildExit, finished: Collection[int]) -> None:
-        """Report a child that has exited, and the jobs that it was running.
+        """Report the jobs that a child was running when it exited.
 
         A child sends an outcome before it clears the job's entry in shared memory, so `gone.running` may have jobs that
         have ended. `finished` has their numbers, and they are left out.
@@ -350,7 +344,6 @@ class Observers:
             self.tell([observer.on_killed for observer in (*self.watching, *self.reading)], job, gone.pid, at, log_tail)
 
         self._started.difference_update(in_flight)
-        self.tell([observer.on_child_lost for observer in self.watching], gone.child, gone.status, jobs)
 
     def _job(self, child: int, seq: int) -> InFlightJob | None:
         known = self._context.state.children.get(child)

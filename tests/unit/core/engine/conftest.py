@@ -6,9 +6,10 @@ import pytest
 
 from celeriac._core.engine.effects import RequestMessages, RunJobs, Settle
 from celeriac._core.engine.events import Arrival, ChildReady, Delivered, JobFinished, JobStarted, Now, Tick
-from celeriac._core.engine.handling import handle_events, new_state, start, wake_at
+from celeriac._core.engine.handling import handle_events, new_state, start
 from celeriac._core.model.calls.policy import Batching, EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac._core.model.message import Ack, Delivery, Head, Message, Receipt, Record
+from support.engine_events import wake_at
 
 TASKS = {
     policy.name: policy

@@ -22,8 +22,8 @@ from celeriac._core.engine.events import (
     StopRequested,
     TasksCancelled,
 )
-from celeriac._core.engine.handling import wake_at
 from celeriac._core.model.message import Ack, Receipt
+from support.engine_events import wake_at
 
 children = st.integers(1, 4)
 seqs = st.integers(1, 14)

@@ -30,10 +30,10 @@ from celeriac._core.engine.events import (
     StopRequested,
     TasksCancelled,
 )
-from celeriac._core.engine.handling import wake_at
 from celeriac._core.engine.state import FAILURE_PATH_TRIES_MAX, FAILURE_PATH_WAIT_S
 from celeriac._core.model.message import Ack, Bury, Receipt, Requeue
 from celeriac._core.model.states import FAILURE
+from support.engine_events import wake_at
 
 KILLED = "signal 9 (SIGKILL)"
 

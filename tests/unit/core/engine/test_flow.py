@@ -18,9 +18,10 @@ from celeriac._core.engine.events import (
     ResizeRequested,
     TasksCancelled,
 )
-from celeriac._core.engine.handling import handle_events, wake_at
+from celeriac._core.engine.handling import handle_events
 from celeriac._core.model.message import Ack, Message, Receipt, Record, Requeue
 from celeriac._core.model.states import REVOKED
+from support.engine_events import wake_at
 
 
 def work_off(node, jobs, each_s):

@@ -15,10 +15,10 @@ from celeriac._core.engine.events import (
     ResizeRequested,
     StopRequested,
 )
-from celeriac._core.engine.handling import wake_at
 from celeriac._core.model.calls.policy import PoolPolicy
 from celeriac._core.model.marks.attempts import Cause, after
 from celeriac._core.model.message import Receipt, Requeue
+from support.engine_events import wake_at
 
 BOTH = (PoolPolicy("prefork", 2), PoolPolicy("asyncio", 1, 20, kills=False))
 ON_DEMAND = (PoolPolicy("prefork"), PoolPolicy("asyncio", 1, 20, kills=False, on_demand=True))
@@ -73,7 +73,7 @@ def test_a_task_whose_pool_is_absent_runs_in_the_default_pool(node):
 
 
 def test_each_child_records_its_pool(node):
-    assert [child.pool for child in node.state.children.values()] == ["prefork", "prefork", "asyncio"]
+    assert [child.pool_state.name for child in node.state.children.values()] == ["prefork", "prefork", "asyncio"]
 
 
 def test_a_dead_child_is_replaced_in_its_own_pool(node):

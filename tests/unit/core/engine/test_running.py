@@ -24,10 +24,10 @@ from celeriac._core.engine.events import (
     TasksCancelled,
     TimeLimitsChanged,
 )
-from celeriac._core.engine.handling import wake_at
 from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Ack, Receipt, Requeue
 from celeriac._core.model.states import FAILURE, REVOKED
+from support.engine_events import wake_at
 
 
 @pytest.fixture
