@@ -77,8 +77,7 @@ def drain(state: EngineState, now: Now, out: EngineOutput) -> None:
 
     # Any job that is left was never confirmed, and so was never sent to its child. The children can exit.
     for child in state.children.values():
-        if child.in_flight:
-            child.in_flight.clear()
+        child.in_flight.clear()
         child.leaving = True
         if not child.up:
             kill(child, out)
@@ -115,7 +114,7 @@ def _must_conclude_here(state: EngineState, job: InFlightJob) -> bool:
     in a single process shuts down whenever it loses its child. If it returned the message, the task's next run would
     end in the same way, and the failure would never be recorded.
     """
-    return job.is_local_failure_path or (state.policy.single_process and job.is_failure_path)
+    return job.is_failure_path and (job.acked or state.policy.single_process)
 
 
 def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: EngineOutput) -> None:

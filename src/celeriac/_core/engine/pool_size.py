@@ -81,11 +81,10 @@ def swap_with_spare(state: EngineState, child: ChildState, now: Now) -> None:
 
 def _cancel_spawns(state: EngineState, pool: PoolState, count_max: int) -> int:
     """Cancel up to `count_max` pending starts of children, and return how many were cancelled."""
-    cancelled_count = 0
-    for start in [start for start in state.spawns if start.pool is pool and not start.alone][:count_max]:
+    cancelled = [start for start in state.spawns if start.pool is pool and not start.alone][:count_max]
+    for start in cancelled:
         state.spawns.remove(start)
-        cancelled_count += 1
-    return cancelled_count
+    return len(cancelled)
 
 
 def retire_spare(state: EngineState, child: ChildState, now: Now, out: EngineOutput) -> None:

@@ -201,11 +201,6 @@ class InFlightJob(Struct, gc=False):
         return None if self.verdict is None else self.final
 
     @property
-    def is_local_failure_path(self) -> bool:
-        """Whether this job is a failure path that no other node can run, because its message is acknowledged."""
-        return self.acked and self.verdict is not None
-
-    @property
     def receipt(self) -> Receipt | None:
         """The receipt to settle the job with, or None if it is already acknowledged."""
         return None if self.message_state == "acked" else self.arrival.delivery.receipt
