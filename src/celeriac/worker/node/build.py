@@ -351,7 +351,7 @@ def _make_renewer(
     server_clock = context.broker.server_clock()
     skew = None
     if server_clock is not None:
-        skew = SkewWatch(server_clock, log_server_error)
+        skew = SkewWatch(server_clock)
         skew.check()  # before the first task, which may be retried
 
     node = LeaseOwner(

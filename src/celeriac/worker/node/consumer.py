@@ -327,21 +327,16 @@ class BrokerConsumer:
         if self.chords is not None and not self.is_store_down:
             self.chords.try_count()
 
-    def drop_confirmable(self) -> None:
-        """Clear the demand and drop uncommitted settlements that await confirmation.
-
-        An at-most-once task must not be acknowledged when no child is left to run it.
-        """
+    def commit_last(self) -> None:
+        """Commit the remaining outcomes at shutdown, retrying briefly so that finished tasks do not run again."""
         self._open_request = 0
+
+        # An at-most-once task must not be acknowledged when no child is left to run it.
         self._pending = [settlement for settlement in self._pending if settlement.receipt not in self._confirm]
         self._rejected = [settlement for settlement in self._rejected if settlement.receipt not in self._confirm]
         self._confirm.clear()
 
-    def commit_last(self) -> None:
-        """Commit the remaining outcomes at shutdown, retrying briefly so that finished tasks do not run again."""
-        self.drop_confirmable()
         deadline = self._clock.monotonic() + _LAST_COMMIT_S
-
         self.advance()
         while self.pending and self._clock.monotonic() < deadline:
             time.sleep(_LAST_COMMIT_PAUSE_S)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 
 from msgspec.structs import replace
 
+from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.message import Message
 from celeriac._core.model.times.server_clock import ServerClock
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS
@@ -18,9 +18,8 @@ _WARN_S = 1.0
 class SkewWatch:
     """Keeps the offset of the broker's clock current, and warns if it is large."""
 
-    def __init__(self, clock: ServerClock, report: Callable[..., None]) -> None:
+    def __init__(self, clock: ServerClock) -> None:
         self._clock = clock
-        self._report = report
         self._reported_s = 0.0
 
     def check(self) -> None:
@@ -38,7 +37,7 @@ class SkewWatch:
                 f"this machine's clock is {abs(ahead_s):.1f} s {direction} the broker's, so the expiry of tasks, global "
                 "rate limits and timestamps are off by as much; synchronize the clocks"
             )
-            self._report("clock_skew", text, ahead_s=ahead_s)
+            log_server_error("clock_skew", text, ahead_s=ahead_s)
 
 
 def on_server_clock(messages: tuple[Message, ...], clock: ServerClock | None) -> tuple[Message, ...]:

@@ -308,11 +308,7 @@ class ControlListener(threading.Thread):
             self._report("control_unreadable", f"a control message cannot be read and is ignored: {exc}")
 
     def _handle_message(self, data: bytes) -> None:
-        try:
-            request = decode_request(data, self._channel.accept)
-        except MalformedMessage as exc:
-            self._report("control_unreadable", f"a control message cannot be read and is ignored: {exc}")
-            return
+        request = decode_request(data, self._channel.accept)
         self._channel.clock.adjust(request.clock)
 
         refused = ""
