@@ -10,6 +10,7 @@ from typing import Any
 
 from celeriac._core.engine.effects import LogMessage
 from celeriac._core.logs.format import on_one_line
+from celeriac._core.logs.setup import level_of
 from celeriac._core.model.advice.extras import pip_command
 from celeriac._core.model.calls.policy import EnginePolicy, TaskPolicy
 from celeriac._core.model.message import Head
@@ -20,7 +21,6 @@ from celeriac.worker.config import WorkerConfig
 log = logging.getLogger("celeriac.worker")
 
 _NAMES_MAX = 5
-_LEVELS = {"debug": 10, "info": 20, "warning": 30, "error": 40, "critical": 50}
 
 
 def name_in_log(pool: str, slot: int) -> str:
@@ -139,9 +139,8 @@ def log_engine_message(note: LogMessage, pool: HostedPool) -> None:
         else:
             fields.update(child=name_in_log(found.pool, found.index), pid=found.pid)
     facts = on_one_line(", ".join(f"{name}: {value}" for name, value in fields.items()))
-    log.log(
-        _LEVELS[note.level], "%s [%s]", on_one_line(note.text), facts, extra={"action": note.action, "data": fields}
-    )
+    level = level_of(note.level)
+    log.log(level, "%s [%s]", on_one_line(note.text), facts, extra={"action": note.action, "data": fields})
 
 
 def _log_thread_limits(policy: EnginePolicy, tasks: Sequence[TaskPolicy], default: str) -> None:

@@ -27,8 +27,8 @@ from celeriac._core.control.revocation import (
     make_revoked_due,
     unclaimed_unfinished_ids,
 )
-from celeriac._core.engine.effects import FinalState
 from celeriac._core.engine.events import RateLimitChanged, TasksCancelled, TasksTerminatedToKeep, TimeLimitsChanged
+from celeriac._core.engine.settle import REVOKED_FINAL
 from celeriac._core.execution.failures import final_record
 from celeriac._core.limits.definitions import rate_interval_s
 from celeriac._core.logs.errors import log_server_error
@@ -39,7 +39,6 @@ from celeriac._core.model.message import Head, Message
 from celeriac._core.model.ports import Backend, Broker, BrokerAdmin
 from celeriac._core.model.runs.inspection import decode_log
 from celeriac._core.model.runs.run import Runnable
-from celeriac._core.model.states import REVOKED
 from celeriac._core.model.stores.entities import Exchange, Queue
 from celeriac._core.pools.inspection import InspectedChild
 from celeriac._core.runtime.recent import RecentSet
@@ -609,10 +608,9 @@ class CommandHandlers:
         claimed_ids = revocable_ids(*(claimed.delivery.message for claimed in (*snapshot.running, *snapshot.waiting)))
         busy_ids = {*claimed_ids, *begun}
         wall = time.time()
-        final = FinalState(REVOKED, "TaskRevokedError", ("revoked",))
         backend.write(
             [
-                final_record(final, Head(task_id, ""), "", self._config.results, wall)
+                final_record(REVOKED_FINAL, Head(task_id, ""), "", self._config.results, wall)
                 for task_id in unclaimed_unfinished_ids(admin, backend, ids, lambda _: busy_ids)
             ]
         )

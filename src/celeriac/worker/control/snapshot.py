@@ -25,8 +25,6 @@ from celeriac._core.rules.censor import censor_attribute
 
 _SCHEDULED_PRIORITY = 6
 """The priority that Celery reports for all scheduled tasks."""
-_PRIORITIES = {None: 0, "low": 0, "normal": 0, "high": 0}
-"""Named priorities have no numeric equivalent in Celery."""
 
 
 class ClaimedTask(NamedTuple):
@@ -161,7 +159,7 @@ def _delivery_info(message: Message, redelivered: bool) -> dict[str, Any]:
     info = {
         "exchange": routing.exchange,
         "routing_key": routing.routing_key,
-        "priority": priority if isinstance(priority, int) else _PRIORITIES.get(priority, 0),
+        "priority": priority if isinstance(priority, int) else 0,  # a named priority has no number in Celery
         "redelivered": redelivered,
     }
     return info if message.routing is None else {**info, "queue": message.queue}

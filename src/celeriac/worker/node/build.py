@@ -25,7 +25,6 @@ from celeriac._core.model.times.clock import SystemClock
 from celeriac._core.monitoring.counts import QueueCounter
 from celeriac._core.monitoring.scope_watch import watching_scope
 from celeriac._core.pools.pool import HostedPool
-from celeriac._core.wire.serialization.serializers import RUNS_CODE
 from celeriac.adapters.registry import CLIENT_BROKERS
 from celeriac.worker.autoscale import PoolScaling, PoolSize
 from celeriac.worker.bootsteps.controller import WorkController
@@ -71,6 +70,7 @@ from celeriac.worker.observers.mail import make_mailer
 from celeriac.worker.observers.presence import make_presence
 from celeriac.worker.observers.signals import SignalObserver
 from celeriac.worker.observers.stats import make_stats_recorder
+from celeriac.worker.request import safe_formats
 
 if TYPE_CHECKING:
     from celeriac.worker.probes import ProbeServer
@@ -409,7 +409,7 @@ def _make_counter(worker: WorkController, context: NodeContext, stores: ExitStac
     def policies() -> Mapping[str, TaskPolicy]:
         return context.state.tasks
 
-    formats = frozenset(context.config.results.accept) - RUNS_CODE
+    formats = safe_formats(context.config)
     return QueueCounter(
         lambda: context.broker, open_store, policies, lambda: formats, worker.app._celeriac.without_spent_timers
     )
