@@ -12,7 +12,7 @@ from celeriac.cli import main
 from celeriac.exceptions import ImproperlyConfigured
 from celeriac.operations import InvalidArgument, NotFound
 from celeriac.testing import Sandbox
-from celeriac.worker.node.permits import require_state_store
+from celeriac.worker.node.startup import require_state_store
 
 PROVIDER = Limit("provider", rate="6/m", max_concurrency=20)
 PER_CUSTOMER = Limit("per customer", rate="1/m", by="customer")

@@ -19,7 +19,7 @@ from __future__ import annotations
 import queue
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -31,18 +31,13 @@ from celeriac._core.engine.effects import BucketRequest, ReleasePermits, Request
 from celeriac._core.engine.events import BucketAnswer, OverridesChanged, PermitsAnswered
 from celeriac._core.limits import buckets as rules
 from celeriac._core.limits.buckets import Asker, BucketRecord, RateToken, bucket_id
-from celeriac._core.limits.definitions import check_same_definitions
 from celeriac._core.limits.kept_permits import lanes_of_holders
 from celeriac._core.limits.table import RECENT_KEYS_MAX, LimitTable, StoredBucket, shown_key
 from celeriac._core.logs.errors import log_server_error
-from celeriac._core.model.calls.policy import TaskLimits, TaskPolicy
-from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.ports import AtomicKvStore, Clock, StateBackend
-from celeriac._core.model.runs.run import Runnable
 from celeriac._core.model.stores.best_effort import best_effort_writes
 from celeriac._core.runtime.throttle import LogOnce
-from celeriac.worker.config import WorkerApp
 
 _SWAPS_MAX = 16
 """Attempts at a compare-and-set. If all lose to other nodes, the request is refused and the engine asks again."""
@@ -475,33 +470,3 @@ class PermitService:
     def _note_failure(self, exc: Exception) -> None:
         self.outage_at = self._clock.monotonic()
         self._report("limits_unavailable", f"tasks with cluster-wide limits wait, because the state store fails: {exc}")
-
-
-def require_state_store(app: WorkerApp, tasks: Mapping[str, Runnable]) -> None:
-    """Raise ImproperlyConfigured if a task needs a state store and there is none, or limits conflict. Does not connect."""
-    try:
-        check_same_definitions(
-            (name, task._celeriac.policy.limits) for name, task in tasks.items()
-        )  # with their annotations
-    except ValueError as exc:
-        raise ImproperlyConfigured(str(exc)) from None
-
-    for name, task in tasks.items():
-        if option := _option_with_state(task._celeriac.policy):
-            app._celeriac.make_state_store(f"option {option} of task {name}")
-            return
-
-
-def _option_with_state(policy: TaskPolicy) -> str | None:
-    """Return an option of a task that needs the state store, if it has one."""
-    limits = policy.limits or TaskLimits()
-    # `limits.shared` has all cluster-wide limits. One that the task's own options define has the task's name.
-    used = {
-        "rate_scope": limits.is_global,
-        "limits": any(limit.name != policy.name for limit in limits.shared),
-        "max_concurrency": limits.shared,
-        "unique_for": policy.unique,
-        "debounce": policy.debounce,
-        "durable": policy.is_durable,
-    }
-    return next((option for option, value in used.items() if value), None)

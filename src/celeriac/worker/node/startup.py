@@ -12,7 +12,8 @@ from contextlib import closing, suppress
 from typing import TypeVar
 
 from celeriac._core.control.move_marks import refuse_marked
-from celeriac._core.model.calls.policy import EnginePolicy
+from celeriac._core.limits.definitions import check_same_definitions
+from celeriac._core.model.calls.policy import EnginePolicy, TaskLimits, TaskPolicy
 from celeriac._core.model.errors import (
     AccessDenied,
     BrokerRejected,
@@ -31,7 +32,6 @@ from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.rules.options import require_lanes
 from celeriac._core.runtime.backoff import Backoff
 from celeriac.worker.config import WorkerApp
-from celeriac.worker.node.permits import require_state_store
 
 T = TypeVar("T")
 
@@ -72,6 +72,35 @@ def make_broker_for(app: WorkerApp, tasks: Mapping[str, Runnable]) -> Broker:
             require_lanes(broker.facts, name, is_ordered=task._celeriac.policy.lane.is_ordered)
     _require_atomic_broker(broker, tasks)
     return broker
+
+
+def require_state_store(app: WorkerApp, tasks: Mapping[str, Runnable]) -> None:
+    """Raise ImproperlyConfigured if a task needs a state store and there is none, or limits conflict. Does not connect."""
+    try:
+        # The policies include `task_annotations`.
+        check_same_definitions((name, task._celeriac.policy.limits) for name, task in tasks.items())
+    except ValueError as exc:
+        raise ImproperlyConfigured(str(exc)) from None
+
+    for name, task in tasks.items():
+        if option := _option_with_state(task._celeriac.policy):
+            app._celeriac.make_state_store(f"option {option} of task {name}")
+            return
+
+
+def _option_with_state(policy: TaskPolicy) -> str | None:
+    """Return an option of a task that needs the state store, if it has one."""
+    limits = policy.limits or TaskLimits()
+    # `limits.shared` has all cluster-wide limits. One that the task's own options define has the task's name.
+    used = {
+        "rate_scope": limits.is_global,
+        "limits": any(limit.name != policy.name for limit in limits.shared),
+        "max_concurrency": limits.shared,
+        "unique_for": policy.unique,
+        "debounce": policy.debounce,
+        "durable": policy.is_durable,
+    }
+    return next((option for option, value in used.items() if value), None)
 
 
 def _require_atomic_broker(broker: Broker, tasks: Mapping[str, Runnable]) -> None:
