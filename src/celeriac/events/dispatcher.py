@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import threading
 import time
 from collections import deque
@@ -10,9 +11,8 @@ from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
 from celeriac._core.model.errors import OperationalError
-from celeriac._core.model.ports import Bus
 from celeriac._core.model.times.logical_clock import LogicalClock
-from celeriac.events.messages import Event, encode_events, origin_of
+from celeriac.events.messages import Event, EventApp, Origin, encode_events
 
 log = logging.getLogger("celeriac.events")
 
@@ -21,27 +21,8 @@ OFFLINE_MAX = 10_000
 """The number of events that are buffered while the broker is unavailable. Beyond it, the oldest are dropped."""
 
 
-class DispatcherApp(Protocol):
+class DispatcherApp(EventApp, Protocol):
     """The parts of an app that a `Dispatcher` needs."""
-
-    def bus(self) -> Bus:
-        """Return the open event bus.
-
-        Raises:
-            BrokerUnavailable: The broker cannot be reached.
-            NotImplementedError: The broker does not support broadcasts.
-        """
-        ...
-
-    @property
-    def clock(self) -> LogicalClock:
-        """The logical clock of this process."""
-        ...
-
-    @property
-    def exchange(self) -> str:
-        """The name of the event exchange."""
-        ...
 
     @property
     def origin(self) -> str:
@@ -90,7 +71,7 @@ class Dispatcher:
         self.dropped = 0
         """The number of events that were lost because the offline buffer overflowed."""
 
-        self._origin = origin_of(self.hostname)
+        self._origin = Origin(self.hostname, os.getpid())
         self._gathered: list[Event] = []
         """The current batch: events of the groups in `buffer_group`, which are sent together."""
         self._offline: deque[Event] = deque(maxlen=OFFLINE_MAX)

@@ -5,15 +5,16 @@ The topic is ``celeryev/<type>``, with dots in place of hyphens. Lists have the 
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 from msgspec import Struct
 
 from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.ports import Bus
+from celeriac._core.model.times.logical_clock import LogicalClock
 from celeriac._core.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
 from celeriac._core.wire.serialization.serializers import ACCEPT_DEFAULT, JSON
 
@@ -33,6 +34,29 @@ _NUMBERS = frozenset({"active", "clock", "freq", "pid", "processed", "retries", 
 _TEXTS = frozenset({"client", "exchange", "name", "parent_id", "root_id", "routing_key"})
 
 Event = dict[str, Any]
+
+
+class EventApp(Protocol):
+    """The parts of an app that both a sender and a receiver of events need."""
+
+    def bus(self) -> Bus:
+        """Return the open event bus.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            NotImplementedError: The broker does not support broadcasts.
+        """
+        ...
+
+    @property
+    def clock(self) -> LogicalClock:
+        """The logical clock of this process."""
+        ...
+
+    @property
+    def exchange(self) -> str:
+        """The name of the event exchange."""
+        ...
 
 
 class Origin(Struct, frozen=True):
@@ -73,11 +97,6 @@ class Origin(Struct, frozen=True):
             event["type"] = kind
             events.append(event)
         return events
-
-
-def origin_of(hostname: str) -> Origin:
-    """Return the origin for this process under the given hostname."""
-    return Origin(hostname, os.getpid())
 
 
 def utcoffset_h(at: float) -> float:

@@ -11,11 +11,10 @@ from typing import Any, Protocol
 
 from celeriac._core.model.errors import CeleriacError, DecodeError
 from celeriac._core.model.ids import random_id
-from celeriac._core.model.ports import Bus, Subscription
-from celeriac._core.model.times.logical_clock import LogicalClock
+from celeriac._core.model.ports import Subscription
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.wire.bindings import matches_topic
-from celeriac.events.messages import EVERYTHING, Event, decode_events, routing_key_of, topics_for
+from celeriac.events.messages import EVERYTHING, Event, EventApp, decode_events, routing_key_of, topics_for
 
 log = logging.getLogger("celeriac.events")
 
@@ -27,27 +26,8 @@ _PAUSE_FIRST_S = 0.1
 _PAUSE_MAX_S = 5.0
 
 
-class ReceiverApp(Protocol):
+class ReceiverApp(EventApp, Protocol):
     """The parts of an app that a `Receiver` needs."""
-
-    def bus(self) -> Bus:
-        """Return the open event bus.
-
-        Raises:
-            BrokerUnavailable: The broker cannot be reached.
-            NotImplementedError: The broker does not support broadcasts.
-        """
-        ...
-
-    @property
-    def clock(self) -> LogicalClock:
-        """The logical clock of this process."""
-        ...
-
-    @property
-    def exchange(self) -> str:
-        """The name of the event exchange."""
-        ...
 
     @property
     def accept(self) -> Collection[str]:
