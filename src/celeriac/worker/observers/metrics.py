@@ -56,13 +56,8 @@ class WorkerMetrics(NodeObserver):
             )
         )
 
-        self._slots, self._busy = (
-            Gauge(name, text, labels, registry=registry)
-            for name, text, labels in (
-                ("celeriac_slots", "Tasks that a pool can run at once.", ("pool",)),
-                ("celeriac_slots_busy", "Slots of a pool that have a task.", ("pool",)),
-            )
-        )
+        self._slots = Gauge("celeriac_slots", "Tasks that a pool can run at once.", ("pool",), registry=registry)
+        self._busy = Gauge("celeriac_slots_busy", "Slots of a pool that have a task.", ("pool",), registry=registry)
         self._ready = Gauge("celeriac_worker_ready", "1 if /readyz succeeds.", registry=registry)
         self._memory = Gauge(
             "celeriac_process_resident_bytes", "Resident memory of a process.", ("process",), registry=registry
