@@ -143,8 +143,7 @@ def on_kept_permits_found(state: EngineState, event: KeptPermitsFound, now: Now,
         return
 
     state.resuming.remove(job)
-    # `buckets` names the limits under which the task has kept a permit. It is None if the state store has not answered.
-    if event.buckets is None:
+    if event.buckets is None:  # the state store has not answered
         out.items.append(SettleItem(job.receipt, UNANSWERED))
     elif not event.buckets and _is_limited(job):
         admit(state, [job], now, out)

@@ -5,9 +5,6 @@ normally returns to the broker with one more crash counted, and becomes a dead l
 the exceptions.
 
 If a crashed task is to fail, the engine queues its failure path. A child can die in that too.
-
-If a child runs several jobs at once (`PoolState.shared`), it is unknown which job has caused a crash. On its last
-attempt, such a job is therefore isolated.
 """
 
 from __future__ import annotations

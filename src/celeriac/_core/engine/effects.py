@@ -1,8 +1,7 @@
 """The effects through which the engine tells the node what to do.
 
-The engine makes the node's decisions, but does no I/O. `celeriac._core.engine.handling.handle_events` therefore returns
-a list of the immutable values of this module, and the node's loop (`celeriac.worker.node.loop`) carries them out in
-order. If an effect has an answer, that arrives in a later pass as one of the events in `celeriac._core.engine.events`.
+The node's loop (`celeriac.worker.node.loop`) carries them out in the order in which `handle_events` has returned them.
+If an effect has an answer, that arrives in a later pass as one of the events in `celeriac._core.engine.events`.
 
 In all effects, `seq` is the number of a job and `child` is the number of a child. In those for the permits that a
 durable task keeps from one run to the next, `holder` is the name under which the state store records them.
@@ -109,11 +108,7 @@ class SkipLanes(Struct, frozen=True, gc=False):
 
 
 class BucketRequest(Struct, frozen=True, gc=False):
-    """The part of a `RequestPermits` that concerns one bucket.
-
-    A bucket is the record in the state store that enforces one cluster-wide limit for one key
-    (`celeriac._core.limits.buckets`).
-    """
+    """The part of a `RequestPermits` that concerns one bucket (`celeriac._core.limits.buckets`)."""
 
     limit: SharedLimit
     """The limit as this node's code defines it, without the overrides of operators."""

@@ -1,9 +1,7 @@
 """The events through which the node tells the engine what has happened.
 
-The engine makes the node's decisions, but does no I/O. The node's loop (`celeriac.worker.node.loop`) therefore turns
-everything that it learns from the broker, its children, signals and remote control into the immutable values of this
-module. It passes them to `celeriac._core.engine.handling.handle_events` in batches, in the order in which they
-occurred. The engine answers with the effects in `celeriac._core.engine.effects`.
+The node's loop (`celeriac.worker.node.loop`) turns everything that it learns from the broker, its children, signals and
+remote control into these values. It passes them to `handle_events` in batches, in the order in which they occurred.
 
 In all events, `seq` is the number that the engine has given to a job, and `child` is the number that it has given to a
 child.
@@ -232,11 +230,7 @@ class PrefetchChanged(Struct, frozen=True, gc=False):
 
 
 class BucketAnswer(Struct, frozen=True, gc=False):
-    """The state of one bucket after a request for permits.
-
-    A bucket is the record in the state store that enforces one cluster-wide limit for one key
-    (`celeriac._core.limits.buckets`). Times are POSIX seconds.
-    """
+    """The state of one bucket (`celeriac._core.limits.buckets`) after a request for permits. Times are POSIX seconds."""
 
     id: str
     limit: SharedLimit

@@ -1,14 +1,7 @@
 """The entry point of the engine, which makes a worker's decisions: `handle_events(state, events, now) -> effects`.
 
-In a worker, the node claims messages from the broker, and its children run the tasks. The engine is the part of the
-node that decides what to do: which child runs which task, how many messages to claim, and what becomes of a task whose
-child has died. It does no I/O and reads no clock, so it can be tested with any order of events and without a worker.
-
-The node's loop (`celeriac.worker.node.loop`) describes what has happened as events (`celeriac._core.engine.events`) and
-passes a batch of them to `handle_events`. That updates the engine's state and returns effects
-(`celeriac._core.engine.effects`), which the node carries out in order.
-
-One pass does the following:
+The node's loop (`celeriac.worker.node.loop`) passes a batch of events to `handle_events`, which updates the engine's
+state and returns effects. One pass does the following:
 
 1. It passes each event to its handler in `_HANDLERS`.
 2. It handles the timers that are due, such as time limits, and applies rate limits and concurrency limits.

@@ -397,8 +397,7 @@ class PoolState:
         self.delayed_until = -inf
         """When the last of the messages that were requeued with a delay for this pool becomes due again.
 
-        A message is delayed, instead of blocking its queue, if the pool may never get room by itself: its children
-        cannot start, or its tasks wait for the results of other tasks.
+        Only the messages of a stalled pool are delayed (`celeriac._core.engine.blocked_queues`).
         """
         self.prefetch_extra: int | None = None
         """How many messages user code wants the pool to hold beyond its slots times the prefetch multiplier, if any.
@@ -447,9 +446,7 @@ class PendingSpawn(NamedTuple):
 class LaneSearch(Struct):
     """The progress of a search for the messages of other pools, while the queues hold a backlog for `pool`.
 
-    A lane is the part of a queue that holds the calls with one value of a task's `fair_by`. The broker serves lanes in
-    turn, so if the backlog is in the lanes of one full pool, one round through the lanes reaches all other messages.
-    `celeriac._core.engine.search` creates and uses this record.
+    `celeriac._core.engine.search` describes such a search through lanes, and creates and uses this record.
     """
 
     pool: PoolState
@@ -463,8 +460,7 @@ class Skipped(NamedTuple):
     """How many messages of one queue the node has had to set aside at once because their pool was full.
 
     `messages` is the largest such number since the monotonic time `since_at`, and `earlier` is that of the period
-    before. `celeriac._core.engine.search` keeps one record for each queue. The engine decides nothing by it. The node
-    reports the number for monitoring, so that the counts of the queue do not drop during each search.
+    before. `celeriac._core.engine.search` keeps one record for each queue, only for monitoring.
     """
 
     since_at: float = -inf

@@ -5,7 +5,7 @@ As in Celery, a `Request` object stands for one task message in the worker. A ta
 `on_failure`, and all hooks for one message are called on the same object.
 
 `celeriac.worker.observers.signals` queues the calls of `TaskNotifier`. They run on the node's thread for user code, so
-that neither decoding a message nor user code delays the node's loop. A `head` holds the decoded headers of a message.
+that neither decoding a message nor user code delays the node's loop.
 """
 
 from __future__ import annotations

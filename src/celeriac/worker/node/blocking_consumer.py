@@ -11,8 +11,7 @@ buffer and wakes the node. The node then takes the buffered message, and claims 
 waiting.
 
 A blocking `take` cannot be cancelled, so a message may arrive after the demand has ended. It stays in the buffer
-briefly, in case a slot becomes free. After that it is requeued, which does not count as an attempt to run
-it.
+briefly, in case a slot becomes free. After that it is requeued, which does not count as an attempt to run it.
 """
 
 from __future__ import annotations

@@ -189,8 +189,6 @@ def _make_context(
     pool: HostedPool,
 ) -> NodeContext:
     facts = broker.facts
-    # To look ahead is to read which tasks come next in the queues, without claiming them. A node with several pools
-    # does that to find the tasks of an unused pool behind those of a full one.
     looks_ahead = facts.is_searchable and broker.backlog is not None
     state = new_state(replace(policy_for_broker(config.policy, facts), looks_ahead=looks_ahead), host.policies)
     configure_limits(state.limits, facts, config.results.accept)
@@ -209,8 +207,7 @@ def _assemble(
     """Create the node and start what runs beside it.
 
     Each part registers its cleanup with one of two stacks. `stores` has the connections and what uses them, and is
-    closed first. `user_code` stops the bootsteps afterwards, so that a slow bootstep keeps no message from other
-    workers.
+    closed first. `user_code` stops the bootsteps afterwards.
     """
     app = worker.app
     config = context.config

@@ -31,8 +31,6 @@ _GROWTH = 1.25
 class Gathering:
     """The calculation of a node's next pause, which remembers the previous one so that the pauses can grow.
 
-    `Node` creates one for its loop.
-
     Args:
         pools: The engine's state of the pools whose children go on working while the node sleeps. With none, the node
             never pauses.

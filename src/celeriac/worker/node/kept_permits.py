@@ -1,10 +1,7 @@
 """A node's requests for the permits that durable tasks keep between two runs (`_core/engine/kept_permits.py`).
 
-A permit of a cluster-wide concurrency limit is normally given back when the run ends. A durable task, however, may end
-a run only to go on in another, as when its worker is stopping. Users rely on the limit as a lock, so the task then
-keeps its permits in the state store, where it is listed as their permit holder. The engine has three effects for that:
-`KeepPermits` stores the permits, `FindKeptPermits` looks them up when the task's next message arrives, and
-`FreeKeptPermits` gives them back.
+The engine has three effects for them: `KeepPermits` stores the permits, `FindKeptPermits` looks them up when the task's
+next message arrives, and `FreeKeptPermits` gives them back.
 
 The next run of a task may begin on another node as soon as its message is committed, and must find the permits as this
 run has left them. The node's loop therefore waits for each change, though only for a bounded time. The requests have
@@ -82,7 +79,7 @@ class KeptPermitService:
             self._overdue = None if is_done else request
 
         # If a request is overdue, the loop goes on without this write, and the task's next run may look for its permits
-        # before they are stored. That run would then wait for its own permits like any other call. Places that pass to
+        # before they are stored. That run would then wait for its own permits like any other call. Permits that pass to
         # the task only now (`is_new`) are therefore freed again right after the write.
         if self._overdue is not None and isinstance(effect, KeepPermits) and effect.is_new:
             self._overdue = self._queue(FreeKeptPermits(effect.holder))

@@ -348,8 +348,7 @@ class PermitService:
     Args:
         make_store: Returns a new, unopened state store. It is called on the first request.
         post: Passes an event to the node. It is called on the thread.
-        is_stopping: Returns whether the node's shutdown has begun. Such a node starts no job, and may exit before it
-            reads an answer, so it must not be left with a token.
+        is_stopping: Returns whether the node's shutdown has begun, after which it starts no job.
     """
 
     def __init__(
