@@ -53,8 +53,7 @@ def on_stop(state: EngineState, event: StopRequested, now: Now, out: EngineOutpu
             continue
         # An acknowledged job cannot return to the broker. It was given an idle slot and starts immediately.
         jobs = [job for job in unstarted_jobs(child) if not job.acked and not job.is_failure_path]
-        if jobs:
-            recall(child, jobs, out)
+        recall(child, jobs, out)
 
     _empty_backlogs(state, out)
 
@@ -78,8 +77,7 @@ def drain(state: EngineState, now: Now, out: EngineOutput) -> None:
 
     # Any job that is left was never confirmed, and so was never sent to its child. The children can exit.
     for child in state.children.values():
-        if child.in_flight:
-            child.in_flight.clear()
+        child.in_flight.clear()
         child.leaving = True
         if not child.up:
             kill(child, out)
@@ -116,7 +114,7 @@ def _must_conclude_here(state: EngineState, job: InFlightJob) -> bool:
     in a single process shuts down whenever it loses its child. If it returned the message, the task's next run would
     end in the same way, and the failure would never be recorded.
     """
-    return job.is_local_failure_path or (state.policy.single_process and job.is_failure_path)
+    return job.is_failure_path and (job.acked or state.policy.single_process)
 
 
 def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: EngineOutput) -> None:
@@ -145,8 +143,7 @@ def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: EngineOutpu
             interrupt_for_shutdown(child, job, now, out)
     if is_first:
         unstarted = [job for job in unstarted_jobs(child) if not job.is_failure_path]
-        if unstarted:
-            recall(child, unstarted, out)
+        recall(child, unstarted, out)
 
 
 def _empty_backlogs(state: EngineState, out: EngineOutput) -> None:

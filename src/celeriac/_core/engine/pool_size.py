@@ -56,10 +56,7 @@ def adjust_children(state: EngineState, pool: PoolState, now: Now, out: EngineOu
         pool.hosts.remove(child)
         pool.spares.append(child)
         start_idle_timer(state, child, now)
-
-        unstarted = unstarted_jobs(child)
-        if unstarted:
-            recall(child, unstarted, out)
+        recall(child, unstarted_jobs(child), out)
 
 
 def swap_with_spare(state: EngineState, child: ChildState, now: Now) -> None:
@@ -84,11 +81,10 @@ def swap_with_spare(state: EngineState, child: ChildState, now: Now) -> None:
 
 def _cancel_spawns(state: EngineState, pool: PoolState, count_max: int) -> int:
     """Cancel up to `count_max` pending starts of children, and return how many were cancelled."""
-    cancelled_count = 0
-    for start in [start for start in state.spawns if start.pool is pool and not start.alone][:count_max]:
+    cancelled = [start for start in state.spawns if start.pool is pool and not start.alone][:count_max]
+    for start in cancelled:
         state.spawns.remove(start)
-        cancelled_count += 1
-    return cancelled_count
+    return len(cancelled)
 
 
 def retire_spare(state: EngineState, child: ChildState, now: Now, out: EngineOutput) -> None:
@@ -153,11 +149,10 @@ def _resize(state: EngineState, pool: PoolState, now: Now, out: EngineOutput) ->
     for child in staying_children[: max(0, -missing_count)]:
         child.replace = False
         child.leaving = True
-        unstarted = unstarted_jobs(child)
-        if not child.up:
+        if child.up:
+            recall(child, unstarted_jobs(child), out)
+        else:
             kill(child, out)
-        elif unstarted:
-            recall(child, unstarted, out)
         leave_if_empty(state, child, now, out)
 
 

@@ -25,7 +25,6 @@ from celeriac._core.model.times.clock import SystemClock
 from celeriac._core.monitoring.counts import QueueCounter
 from celeriac._core.monitoring.scope_watch import watching_scope
 from celeriac._core.pools.pool import HostedPool
-from celeriac._core.wire.serialization.serializers import RUNS_CODE
 from celeriac.adapters.registry import CLIENT_BROKERS
 from celeriac.worker.autoscale import PoolScaling, PoolSize
 from celeriac.worker.bootsteps.controller import WorkController
@@ -71,6 +70,7 @@ from celeriac.worker.observers.mail import make_mailer
 from celeriac.worker.observers.presence import make_presence
 from celeriac.worker.observers.signals import SignalObserver
 from celeriac.worker.observers.stats import make_stats_recorder
+from celeriac.worker.request import safe_formats
 
 if TYPE_CHECKING:
     from celeriac.worker.probes import ProbeServer
@@ -189,8 +189,6 @@ def _make_context(
     pool: HostedPool,
 ) -> NodeContext:
     facts = broker.facts
-    # To look ahead is to read which tasks come next in the queues, without claiming them. A node with several pools
-    # does that to find the tasks of an unused pool behind those of a full one.
     looks_ahead = facts.is_searchable and broker.backlog is not None
     state = new_state(replace(policy_for_broker(config.policy, facts), looks_ahead=looks_ahead), host.policies)
     configure_limits(state.limits, facts, config.results.accept)
@@ -209,8 +207,7 @@ def _assemble(
     """Create the node and start what runs beside it.
 
     Each part registers its cleanup with one of two stacks. `stores` has the connections and what uses them, and is
-    closed first. `user_code` stops the bootsteps afterwards, so that a slow bootstep keeps no message from other
-    workers.
+    closed first. `user_code` stops the bootsteps afterwards.
     """
     app = worker.app
     config = context.config
@@ -351,7 +348,7 @@ def _make_renewer(
     server_clock = context.broker.server_clock()
     skew = None
     if server_clock is not None:
-        skew = SkewWatch(server_clock, log_server_error)
+        skew = SkewWatch(server_clock)
         skew.check()  # before the first task, which may be retried
 
     node = LeaseOwner(
@@ -409,7 +406,7 @@ def _make_counter(worker: WorkController, context: NodeContext, stores: ExitStac
     def policies() -> Mapping[str, TaskPolicy]:
         return context.state.tasks
 
-    formats = frozenset(context.config.results.accept) - RUNS_CODE
+    formats = safe_formats(context.config)
     return QueueCounter(
         lambda: context.broker, open_store, policies, lambda: formats, worker.app._celeriac.without_spent_timers
     )
