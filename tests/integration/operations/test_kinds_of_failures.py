@@ -76,6 +76,19 @@ def test_the_advice_under_a_group_of_parked_tasks_retries_them(app, capsys):
     assert kept_ids(app) == SELECTIONS[""]
 
 
+def test_a_retry_by_name_points_to_the_parked_calls_if_it_finds_no_others(app, capsys):
+    assert "--parked" not in run(app, capsys, "retry --task work --yes").err  # it finds the three others
+
+    printed = run(app, capsys, "retry --task work --yes")
+    assert printed.out == "Retried 0 tasks.\n"
+    assert "work has 2 parked calls. To retry those, add --parked." in printed.err
+    assert kept_ids(app) == SELECTIONS["--parked"]
+
+    for options in ("--task other", "--task work --error KeyError", "--task work --parked", "--task work"):
+        assert "--parked" not in run(app, capsys, f"retry {options} --yes").err
+    assert kept_ids(app) == set()
+
+
 def test_parked_tasks_cannot_be_selected_by_an_exception(app):
     with pytest.raises(InvalidArgument, match="error"):
         app.operations.failures.list(FailureFilter(parked=True, error="KeyError"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import click
+from msgspec.structs import replace
 
 from celeriac.cli.admin import open_operations
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, run_bulk
@@ -12,7 +13,8 @@ from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.failure_options import selected_failures, selection_options
 from celeriac.cli.invocation import Invocation, load_app, notice
-from celeriac.operations import FailureFilter
+from celeriac.cli.output.text import counted
+from celeriac.operations import FailureFilter, Operations
 
 _EPILOG = """
 \b
@@ -59,4 +61,18 @@ def retry(
         return run_bulk(operations.durable.retrying(selection[0], from_step=from_step), words, bulk)
     if not (ids or wanted.dead or wanted.parked) and (reason := operations.servers.why_no_failures()):
         notice(invocation, f"Only dead letters are retried, because {reason}.")
-    return run_bulk(operations.failures.retrying(selection), words, bulk, must_confirm=not ids)
+
+    parked_count = _count_parked_instead(operations, wanted)
+    exit_code = run_bulk(operations.failures.retrying(selection), words, bulk, must_confirm=not ids)
+    if parked_count:
+        notice(invocation, f"{wanted.task} has {counted(parked_count, 'parked call')}. To retry those, add --parked.")
+    return exit_code
+
+
+def _count_parked_instead(operations: Operations, wanted: FailureFilter) -> int:
+    """Return how many calls of ``--task`` the option ``--parked`` would select, if nothing matches without it."""
+    # `--error` cannot be combined with `--parked`, because a parked task has raised no exception.
+    may_mean_parked = wanted.task is not None and not wanted.parked and wanted.error is None
+    if not may_mean_parked or operations.failures.list(wanted, limit=1, scanned_max=None).tasks:
+        return 0
+    return operations.failures.retrying(replace(wanted, parked=True)).preview().count
