@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from celeriac.cli.command import limit_option
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.output import as_data
@@ -77,15 +78,7 @@ def check_shared(app: Celeriac) -> None:
 def paging_options(before_help: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Add the options `before_at` and `limit` of a list that begins with the newest."""
     before = click.option("--before", "--until", "before_at", metavar="TIME", type=SINCE, help=before_help)
-    limit = click.option(
-        "-n",
-        "--limit",
-        metavar="N",
-        type=click.IntRange(min=0),
-        default=20,
-        show_default=True,
-        help="Maximum number; 0 for all.",
-    )
+    limit = limit_option(20)
     return lambda command: before(limit(command))
 
 

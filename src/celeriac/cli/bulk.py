@@ -17,6 +17,7 @@ import click
 from msgspec import Struct
 
 from celeriac._core.system.signals import collect_stop_signals
+from celeriac.cli.command import json_option
 from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError
 from celeriac.cli.output import as_data
@@ -52,7 +53,7 @@ def bulk_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add ``--dry-run``, ``--yes`` and ``--json``, and pass them as `bulk`, a `BulkOptions`."""
     command = pass_group("bulk", BulkOptions)(command)
     for option in (
-        click.option("--json", "wants_json", is_flag=True, help="Print JSON."),
+        json_option,
         click.option("-y", "--yes", "-f", "--force", "yes", is_flag=True, help="Do not ask for confirmation."),
         click.option("--dry-run", is_flag=True, help="Only count; change nothing."),
     ):

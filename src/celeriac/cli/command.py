@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import wraps
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import click
 from msgspec import Struct
@@ -25,10 +25,8 @@ from celeriac._core.model.errors import CeleriacError
 from celeriac._settings.pools import UnknownPool
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, import_app, notice
-from celeriac.cli.typed_options import Callback
+from celeriac.cli.typed_options import Callback, Decorator
 from celeriac.cli.user_options import load_options, loaded_options, take_values
-
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 DID_YOU_MEAN_CUTOFF = 0.6
 """Minimum similarity for suggesting a name (1 means identical)."""
@@ -259,7 +257,17 @@ class CliGroup(CliCommand, click.Group):
         return super().resolve_command(ctx, args)
 
 
-def ignored_option(*names: str, why: str, is_flag: bool = True) -> Callable[[_Command], _Command]:
+json_option = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+
+
+def limit_option(default: int, help: str = "Maximum number; 0 for all.") -> Decorator:  # noqa: A002 - as in click
+    """Return the option ``--limit`` of a command that prints a list."""
+    return click.option(
+        "-n", "--limit", metavar="N", type=click.IntRange(min=0), default=default, show_default=True, help=help
+    )
+
+
+def ignored_option(*names: str, why: str, is_flag: bool = True) -> Decorator:
     """Return a decorator that adds a hidden option of Celery's, which only prints `why` it has no effect."""
 
     def report(ctx: click.Context, _param: click.Parameter, value: object) -> None:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import click
 
 from celeriac.cli import params as cli_params
-
-_Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
+from celeriac.cli.typed_options import Decorator
 
 
 class _CombiningOption(click.Option):
@@ -23,7 +22,7 @@ class _CombiningOption(click.Option):
         return super().type_cast_value(ctx, [value] if isinstance(value, str) else value)
 
 
-def match_option(*aliases: str, help: str = "Only those with all these words, or argument=value.") -> _Decorator:  # noqa: A002 - as in click
+def match_option(*aliases: str, help: str = "Only those with all these words, or argument=value.") -> Decorator:  # noqa: A002 - as in click
     """Return ``--match``, whose value is the parameter `search`: the words of all its uses, or None."""
     return click.option(
         "--match",
@@ -37,7 +36,7 @@ def match_option(*aliases: str, help: str = "Only those with all these words, or
     )
 
 
-def names_option(*declarations: str, help: str) -> _Decorator:  # noqa: A002 - as in click
+def names_option(*declarations: str, help: str) -> Decorator:  # noqa: A002 - as in click
     """Return an option that takes names, separated by commas. Its value has the names of all its uses, or is None."""
     return click.option(
         *declarations,

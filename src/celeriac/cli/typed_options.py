@@ -16,6 +16,7 @@ from msgspec import Struct
 _Group = TypeVar("_Group", bound=Struct)
 
 Callback = Callable[..., Any]
+Decorator = Callable[[Callback], Callback]
 
 
 def read_group(kind: type[_Group], values: Mapping[str, object]) -> _Group:
@@ -23,7 +24,7 @@ def read_group(kind: type[_Group], values: Mapping[str, object]) -> _Group:
     return kind(**{name: values[name] for name in kind.__struct_fields__ if name in values})
 
 
-def pass_group(parameter: str, kind: type[Struct]) -> Callable[[Callback], Callback]:
+def pass_group(parameter: str, kind: type[Struct]) -> Decorator:
     """Return a decorator that passes the options named like the fields of `kind` as one argument, `parameter`."""
 
     def decorate(command: Callback) -> Callback:

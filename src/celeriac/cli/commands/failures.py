@@ -11,7 +11,7 @@ from msgspec.structs import asdict
 from celeriac._core.model.stores.failures import FailureTotals
 from celeriac.cli.admin import open_operations, report_missing_database
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, run_bulk, warn_of_unreadable
-from celeriac.cli.command import CliCommand, CliGroup
+from celeriac.cli.command import CliCommand, CliGroup, json_option
 from celeriac.cli.failure_options import filter_options, selected_failures, selection_options
 from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
 from celeriac.cli.output import as_data
@@ -28,7 +28,6 @@ Examples:
   celeriac -A proj retry --group GROUP
   celeriac -A proj failures delete --error KeyError
 """
-_AS_JSON = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 
 
 def _open(invocation: Invocation) -> Operations:
@@ -40,7 +39,7 @@ def _open(invocation: Invocation) -> Operations:
 
 @click.group(cls=CliGroup, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[COMMAND] ...")
 @filter_options
-@_AS_JSON
+@json_option
 @click.pass_context
 def failures(ctx: click.Context, /, wanted: FailureFilter, wants_json: bool) -> int | None:
     """Show failed tasks and dead letters, grouped by task, exception and raising line."""
@@ -84,7 +83,7 @@ def failures(ctx: click.Context, /, wanted: FailureFilter, wants_json: bool) -> 
 @filter_options
 @click.option("-n", "--limit", metavar="N", type=click.IntRange(min=0), default=20, help="Maximum number; 0 for all.")
 @click.option("--ids", "wants_ids", is_flag=True, help="Print only the ids, for `retry -`.")
-@_AS_JSON
+@json_option
 @click.pass_obj
 def list_tasks(invocation: Invocation, /, wanted: FailureFilter, limit: int, wants_ids: bool, wants_json: bool) -> int:
     """List the tasks themselves, newest first."""

@@ -14,7 +14,7 @@ from celeriac._core.monitoring.history import RunPage, TaskRun
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import paging_options, print_history_hint, print_next_page, read_pages
 from celeriac.cli.bulk import warn_of_unreadable
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import CliCommand, json_option
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.filters import match_option
 from celeriac.cli.find_app import cwd_in_path
@@ -64,7 +64,7 @@ class _Filters(msgspec.Struct, frozen=True):
 @match_option(help="Words in the id, name, arguments, result or error, and KEY=VALUE.")
 @click.option("--since", "since_at", metavar="TIME", type=cli_params.SINCE, help="An age such as 15m, or a time.")
 @paging_options("List runs that ended before this time.")
-@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@json_option
 @pass_group("wanted", _Filters)
 @click.pass_obj
 def history(invocation: Invocation, /, task_id: str | None, wanted: _Filters, limit: int, wants_json: bool) -> int:

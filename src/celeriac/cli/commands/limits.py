@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Literal
 import click
 from msgspec import to_builtins
 
-from celeriac.cli.command import CliCommand, CliGroup, pass_json_on
+from celeriac.cli.command import CliCommand, CliGroup, json_option, pass_json_on
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice
 from celeriac.cli.output import as_data
@@ -44,7 +44,6 @@ _key_option = click.option(
     metavar="KEY",
     help="Only this key, such as tenant=acme or acme. Repeat it for further parameters.",
 )
-_json_option = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 
 
 @contextmanager
@@ -73,7 +72,7 @@ def _concurrency(text: str) -> int | str:
 
 
 @click.group(cls=CliGroup, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[COMMAND] ...")
-@_json_option
+@json_option
 @click.pass_context
 def limits(ctx: click.Context, /, wants_json: bool) -> None:
     """Show and change the limits that hold for all workers."""
@@ -84,7 +83,7 @@ def limits(ctx: click.Context, /, wants_json: bool) -> None:
 
 
 @limits.command("list", cls=CliCommand)
-@_json_option
+@json_option
 @click.pass_obj
 def list_limits(invocation: Invocation, /, wants_json: bool) -> None:
     """List the limits with their use."""
@@ -101,7 +100,7 @@ def list_limits(invocation: Invocation, /, wants_json: bool) -> None:
 @limits.command(cls=CliCommand)
 @click.argument("name")
 @_key_option
-@_json_option
+@json_option
 @click.pass_obj
 def show(invocation: Invocation, /, name: str, values: Sequence[str], wants_json: bool) -> None:
     """Show a limit with its tasks, and the keys that are in use or changed."""

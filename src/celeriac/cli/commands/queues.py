@@ -17,7 +17,7 @@ from celeriac._core.model.advice.shell import quote
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations, report_missing_database
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
-from celeriac.cli.command import CliCommand, CliGroup, pass_json_on
+from celeriac.cli.command import CliCommand, CliGroup, json_option, limit_option, pass_json_on
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.filters import match_option, names_option
 from celeriac.cli.hand_back import run_hand_back
@@ -79,7 +79,7 @@ empty    the time until no task is ready, at these rates
     show_default=True,
     help="The time between the two samples for the rates; 0 takes only one.",
 )
-@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@json_option
 @click.pass_context
 def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float, wants_json: bool) -> int | None:
     """Show and manage queues."""
@@ -123,27 +123,18 @@ def _print_hints(invocation: Invocation, depths: Sequence[QueueCounts]) -> None:
         click.echo(f"\nTo resume a paused queue: {suggest_command('queues resume QUEUE')}")
 
 
-_LIMIT = click.option(
-    "-n",
-    "--limit",
-    metavar="N",
-    type=click.IntRange(min=0),
-    default=_SHOWN,
-    show_default=True,
-    help="Maximum number to show; 0 for all.",
-)
+_LIMIT = limit_option(_SHOWN, help="Maximum number to show; 0 for all.")
 _KEY = click.option(
     "--key", metavar="KEY", help="Only this key of fair_by, ordered_by or a limit, such as tenant=acme."
 )
 _MATCH = match_option("--search")
-_AS_JSON = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 
 
 @queues.command(cls=CliCommand)
 @click.argument("queue")
 @_LIMIT
 @click.option("--force", is_flag=True, help="Read a quorum queue of RabbitMQ, which moves the messages to its end.")
-@_AS_JSON
+@json_option
 @click.pass_obj
 def peek(invocation: Invocation, /, queue: str, limit: int, force: bool, wants_json: bool) -> int:
     """Show the next messages in QUEUE, in delivery order, without consuming them."""
@@ -179,7 +170,7 @@ def peek(invocation: Invocation, /, queue: str, limit: int, force: bool, wants_j
     "-n", "--limit", metavar="N", type=click.IntRange(1, 1000), default=10, show_default=True, help="Number to show."
 )
 @_KEY
-@_AS_JSON
+@json_option
 @click.pass_obj
 def keys(invocation: Invocation, /, queue: str, limit: int, key: str | None, wants_json: bool) -> int:
     """Show the keys of fair_by, ordered_by and limits with the most waiting tasks in QUEUE."""
@@ -238,7 +229,7 @@ _WHOLE = click.option("--whole", is_flag=True, help="Read the whole queue, even 
 @_LIMIT
 @click.option("--cursor", metavar="CURSOR", help="Continue after an earlier page.")
 @_WHOLE
-@_AS_JSON
+@json_option
 @click.pass_obj
 def search(
     invocation: Invocation,
@@ -281,7 +272,7 @@ def search(
 @click.option("--by", metavar="ARGUMENT", help="Count the values of this argument instead of the task names.")
 @_LIMIT
 @_WHOLE
-@_AS_JSON
+@json_option
 @click.pass_obj
 def count(
     invocation: Invocation,
@@ -392,7 +383,7 @@ def flatten(invocation: Invocation, /, queue: str, bulk: BulkOptions) -> int:
 @click.option("--dry-run", is_flag=True, help="Only show what would happen. Workers may be running.")
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--force", is_flag=True, help="Also hand back the tasks that Celery cannot run as they were meant.")
-@_AS_JSON
+@json_option
 @pass_group("bulk", BulkOptions)
 @click.pass_obj
 def hand_back(invocation: Invocation, /, names: Sequence[str] | None, force: bool, bulk: BulkOptions) -> int:
@@ -425,7 +416,7 @@ def run_now(
 @click.argument("names", nargs=-1, metavar="[QUEUE]...")
 @_KEY
 @click.option("--task", "tasks", multiple=True, metavar="NAME", help="Only this task, in all queues. May be repeated.")
-@_AS_JSON
+@json_option
 @click.pass_obj
 def pause(
     invocation: Invocation, /, names: Sequence[str], key: str | None, tasks: Sequence[str], wants_json: bool
@@ -464,7 +455,7 @@ def pause(
 @click.argument("names", nargs=-1, metavar="[QUEUE]...")
 @_KEY
 @click.option("--task", "tasks", multiple=True, metavar="NAME", help="Only this task, in all queues. May be repeated.")
-@_AS_JSON
+@json_option
 @click.pass_obj
 def resume(
     invocation: Invocation, /, names: Sequence[str], key: str | None, tasks: Sequence[str], wants_json: bool

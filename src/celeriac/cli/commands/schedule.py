@@ -21,7 +21,7 @@ from celeriac._core.rules.options import with_reprs
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.beat import EntryInfo, EntryNotFound, InvalidEntry, Schedules
 from celeriac.cli import params as cli_params
-from celeriac.cli.command import CliCommand, CliGroup, suggest_task, without_none
+from celeriac.cli.command import CliCommand, CliGroup, json_option, suggest_task, without_none
 from celeriac.cli.failure import EXIT_DATA, EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
@@ -148,7 +148,7 @@ def schedule(ctx: click.Context, /) -> None:
 
 
 @schedule.command("list", cls=CliCommand)
-@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@json_option
 @click.pass_obj
 def list_entries(invocation: Invocation, /, wants_json: bool) -> None:
     """List the periodic tasks, with times in the local time zone."""

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import click
 import msgspec
 
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import CliCommand, json_option
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
 from celeriac.cli.filters import names_option
 from celeriac.cli.invocation import Invocation, load_app
@@ -35,7 +35,7 @@ The option create_tables does not apply to this command.
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("action", type=click.Choice(["show", "grant", "create", "upgrade", "sql"]), default="show")
 @names_option("-Q", "--queues", help="Include these queues too.")
-@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@json_option
 @click.pass_obj
 def schema(invocation: Invocation, /, action: str, queues: Sequence[str] | None, wants_json: bool) -> int:
     """Show the queues and rights that the app needs on its broker, or create or upgrade its tables in SQL databases."""

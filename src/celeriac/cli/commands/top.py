@@ -11,7 +11,7 @@ import click
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import CliCommand, json_option
 from celeriac.cli.failure import CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
@@ -50,7 +50,7 @@ Exit code: 0, or 1 if TASK has no run and no discarded call in the period.
 @click.option("--period", type=click.Choice(_PERIODS), default="1h", show_default=True, help="How far to look back.")
 @click.option("--sort", type=click.Choice(_ORDERS), help="The greatest comes first.  [default: time; with TASK, p95]")
 @click.option("-n", "--limit", type=click.IntRange(min=0), default=20, show_default=True, help="Rows; 0 for all.")
-@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@json_option
 @click.pass_obj
 def top(
     invocation: Invocation, /, *, task: str | None, period: Period, sort: SortOrder | None, limit: int, wants_json: bool

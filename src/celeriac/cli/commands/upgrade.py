@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from celeriac.cli.command import CliGroup, OverridableCommand, ignored_option
+from celeriac.cli.command import CliGroup, OverridableCommand, ignored_option, json_option
 from celeriac.cli.failure import EXIT_FAILED, EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.as_data import dump
@@ -65,7 +65,7 @@ def upgrade() -> None:
     metavar="NAME",
     help="Read only names that begin with NAME_, as in config_from_object. [default: detected; '' for none]",
 )
-@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@json_option
 @ignored_option("--django", why="Django's namespace is detected, or given with --namespace")
 @ignored_option("--compat", why="the file is only checked, and old names keep working")
 @ignored_option("--no-backup", why="the file is only checked, never modified")

@@ -13,7 +13,7 @@ from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.states import PENDING, REVOKED
 from celeriac.cli.admin import print_history_hint
 from celeriac.cli.bulk import warn_of_unreadable
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import CliCommand, json_option, limit_option
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
@@ -53,18 +53,10 @@ Exit code: 0, or 1 if nothing is known about ID.
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="[ID]", required=False)
 @filter_options("failed", "running", "suspended", "succeeded")
-@click.option(
-    "-n",
-    "--limit",
-    metavar="N",
-    type=click.IntRange(min=0),
-    default=50,
-    show_default=True,
-    help="Maximum number; 0 for all.",
-)
+@limit_option(50)
 @click.option("--cursor", metavar="CURSOR", help="Continue after an earlier page.")
 @click.option("--dismiss", is_flag=True, help="Remove the canvas ID from the list, if no failure of it is kept.")
-@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@json_option
 @click.pass_obj
 def workflows(
     invocation: Invocation,

@@ -26,7 +26,7 @@ import click
 from msgspec import Struct
 
 from celeriac._core.model.errors import CeleriacWarning
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import CliCommand, json_option
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
 from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.find_app import cwd_in_path
@@ -105,7 +105,7 @@ class _ServerChecks(Struct, frozen=True):
 @click.option("--peek", is_flag=True, help="On RabbitMQ, read the waiting calls too. That redelivers or reorders them.")
 @click.option("--replay", is_flag=True, help="Replay suspended durable tasks. Only their code outside steps runs.")
 @click.option("--strict", is_flag=True, help="Exit with 1 also if there are warnings.")
-@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@json_option
 @pass_group("servers", _ServerChecks)
 @click.pass_obj
 def doctor(
