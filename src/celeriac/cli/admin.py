@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -12,6 +12,7 @@ from celeriac.cli.failure import EXIT_CONFIG, EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.output import as_data
 from celeriac.cli.params import SINCE
+from celeriac.cli.typed_options import Decorator, stacked
 
 if TYPE_CHECKING:
     from celeriac._core.monitoring.history import RunPage
@@ -75,11 +76,10 @@ def check_shared(app: Celeriac) -> None:
         )
 
 
-def paging_options(before_help: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def paging_options(before_help: str) -> Decorator:
     """Add the options `before_at` and `limit` of a list that begins with the newest."""
     before = click.option("--before", "--until", "before_at", metavar="TIME", type=SINCE, help=before_help)
-    limit = limit_option(20)
-    return lambda command: before(limit(command))
+    return stacked(before, limit_option(20))
 
 
 def read_pages(read: Callable[[int, float | None], RunPage], limit: int, before_at: float | None) -> list[RunPage]:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import islice
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import click
 from msgspec import Struct
@@ -22,7 +22,7 @@ from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
-from celeriac.cli.typed_options import pass_group
+from celeriac.cli.typed_options import pass_group, stacked
 from celeriac.operations import BulkAction, BulkReport
 
 F = TypeVar("F", bound=Struct)
@@ -49,16 +49,13 @@ class BulkOptions(Struct, frozen=True):
     wants_json: bool
 
 
-def bulk_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add ``--dry-run``, ``--yes`` and ``--json``, and pass them as `bulk`, a `BulkOptions`."""
-    command = pass_group("bulk", BulkOptions)(command)
-    for option in (
-        json_option,
-        click.option("-y", "--yes", "-f", "--force", "yes", is_flag=True, help="Do not ask for confirmation."),
-        click.option("--dry-run", is_flag=True, help="Only count; change nothing."),
-    ):
-        command = option(command)
-    return command
+bulk_options = stacked(
+    click.option("--dry-run", is_flag=True, help="Only count; change nothing."),
+    click.option("-y", "--yes", "-f", "--force", "yes", is_flag=True, help="Do not ask for confirmation."),
+    json_option,
+    pass_group("bulk", BulkOptions),
+)
+"""Adds ``--dry-run``, ``--yes`` and ``--json``, and passes them as `bulk`, a `BulkOptions`."""
 
 
 def warn_of_unreadable(count: int, noun: str = "task") -> None:

@@ -12,7 +12,7 @@ import shutil
 import socket
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import click
 from msgspec import Struct
@@ -32,11 +32,11 @@ from celeriac.cli.failure import (
 from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.cli.node_name import node_name
 from celeriac.cli.pidfile import create_pidfile
+from celeriac.cli.typed_options import stacked
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 _Options = TypeVar("_Options", bound="DaemonOptions")
 
 _FROM_SETTINGS = ("logfile", "pidfile", "uid", "gid", "umask")
@@ -59,18 +59,15 @@ class DaemonOptions(Struct, frozen=True):
     """The node name, which the names of the pid file and the log may contain."""
 
 
-def daemon_options(command: _Command) -> _Command:
-    """Add the options that `daemonize` reads to a click command. The command declares ``--logfile`` itself."""
-    for option in (
-        click.option("--executable", metavar="PYTHON", help="With --detach: run under this interpreter."),
-        click.option("--umask", metavar="MASK", help="File creation mask; octal if it begins with 0, as in 027."),
-        click.option("--gid", metavar="GROUP", help="Run with this group, given by name or number."),
-        click.option("--uid", metavar="USER", help="Run as this user, given by name or number."),
-        click.option("--pidfile", metavar="FILE", help="Write the process id here, and refuse to start twice."),
-        click.option("-D", "--detach", is_flag=True, help="Continue in the background; use it with --logfile."),
-    ):
-        command = option(command)
-    return command
+daemon_options = stacked(
+    click.option("-D", "--detach", is_flag=True, help="Continue in the background; use it with --logfile."),
+    click.option("--pidfile", metavar="FILE", help="Write the process id here, and refuse to start twice."),
+    click.option("--uid", metavar="USER", help="Run as this user, given by name or number."),
+    click.option("--gid", metavar="GROUP", help="Run with this group, given by name or number."),
+    click.option("--umask", metavar="MASK", help="File creation mask; octal if it begins with 0, as in 027."),
+    click.option("--executable", metavar="PYTHON", help="With --detach: run under this interpreter."),
+)
+"""Adds the options that `daemonize` reads to a click command. The command declares ``--logfile`` itself."""
 
 
 class _Detaching:

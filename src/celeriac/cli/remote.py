@@ -42,7 +42,7 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, import_app, notice, suggest_command
 from celeriac.cli.output.as_data import dump
 from celeriac.cli.output.text import counted
-from celeriac.cli.typed_options import pass_group, read_group
+from celeriac.cli.typed_options import Decorator, pass_group, read_group, stacked
 from celeriac.worker.control.custom import CUSTOM_COMMANDS, CustomCommand
 
 if TYPE_CHECKING:
@@ -97,28 +97,25 @@ def error_of(answer: Any) -> str | None:
     return None if error is None else str(error)
 
 
-def remote_options(command: Any) -> Any:
-    """Add the options shared by all remote commands, and pass them as `given`, a `GivenRemoteOptions`."""
-    command = pass_group("given", GivenRemoteOptions)(command)
-    for option in (
-        click.option("-j", "--json", "wants_json", is_flag=True, help="Print a JSON object keyed by node name."),
-        names_option(
-            "-d",
-            "--destination",
-            help="Send only to these nodes, named as in `celeriac status`.",
-        ),
-        click.option(
-            "-t",
-            "--timeout",
-            "timeout_s",
-            cls=OverridableOption,
-            type=click.FloatRange(min=0, max=_TIMEOUT_MAX_S),
-            metavar="SECONDS",
-            help=f"Maximum time to wait for replies. [default: {DEFAULT_TIMEOUT_S:g}]",
-        ),
-    ):
-        command = option(command)
-    return command
+remote_options = stacked(
+    click.option(
+        "-t",
+        "--timeout",
+        "timeout_s",
+        cls=OverridableOption,
+        type=click.FloatRange(min=0, max=_TIMEOUT_MAX_S),
+        metavar="SECONDS",
+        help=f"Maximum time to wait for replies. [default: {DEFAULT_TIMEOUT_S:g}]",
+    ),
+    names_option(
+        "-d",
+        "--destination",
+        help="Send only to these nodes, named as in `celeriac status`.",
+    ),
+    click.option("-j", "--json", "wants_json", is_flag=True, help="Print a JSON object keyed by node name."),
+    pass_group("given", GivenRemoteOptions),
+)
+"""Adds the options shared by all remote commands, and passes them as `given`."""
 
 
 def merge_remote_options(*given: GivenRemoteOptions) -> RemoteOptions:
@@ -320,13 +317,9 @@ def _build_subcommand(command: Command, run: RemoteRunner) -> click.Command:
         invocation: Invocation = ctx.obj
         return run(invocation, command, arguments, remote)
 
-    made: Any = callback
-    for argument in reversed(command.arguments):
-        if not argument.is_hidden:
-            made = _parameter(argument)(made)
-
+    add_parameters = stacked(remote_options, *map(_parameter, shown))
     epilog = command.lifetime.note if isinstance(command.lifetime, EndsWithWorker) else None
-    return click.command(name=command.name, cls=CliCommand, help=command.help, epilog=epilog)(remote_options(made))
+    return click.command(name=command.name, cls=CliCommand, help=command.help, epilog=epilog)(add_parameters(callback))
 
 
 def _custom_commands(ctx: click.Context, must_import: bool = False) -> Mapping[str, CustomCommand]:
@@ -396,7 +389,7 @@ def _value(command: Command, argument: Argument, value: Any) -> Any:
         raise CommandError(f"{exc}.", f"See `celeriac {command.kind} {command.name} --help`.", EXIT_USAGE) from exc
 
 
-def _parameter(argument: Argument) -> Callable[[Any], Any]:
+def _parameter(argument: Argument) -> Decorator:
     if argument.is_option:
         name = f"--{argument.name.replace('_', '-')}"
         if argument.kind == "flag":

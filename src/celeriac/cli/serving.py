@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import importlib.util
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import click
 from msgspec import Struct
 
 from celeriac._core.model.advice.extras import install_command
 from celeriac._core.model.errors import MissingDependency
-from celeriac.cli.typed_options import Callback, pass_group
+from celeriac.cli.typed_options import Decorator, pass_group, stacked
 from celeriac.web.security import Access
 
 
@@ -24,9 +24,9 @@ class ServerOptions(Struct, frozen=True):
     read_only: bool
 
 
-def server_options(default_port: int) -> Callable[[Callback], Callback]:
+def server_options(default_port: int) -> Decorator:
     """Return a decorator that adds the options of `ServerOptions`, and passes them as `server`."""
-    options = (
+    return stacked(
         click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on."),
         click.option(
             "--port", type=click.IntRange(0, 65535), default=default_port, show_default=True, help="Port to listen on."
@@ -42,15 +42,8 @@ def server_options(default_port: int) -> Callable[[Callback], Callback]:
             "--allow-host", metavar="NAME", multiple=True, help="Host name that clients use. May be repeated."
         ),
         click.option("--read-only", is_flag=True, help="Refuse every request that would change something."),
+        pass_group("server", ServerOptions),
     )
-
-    def decorate(command: Callback) -> Callback:
-        command = pass_group("server", ServerOptions)(command)
-        for option in reversed(options):
-            command = option(command)
-        return command
-
-    return decorate
 
 
 def read_access(

@@ -36,3 +36,14 @@ def pass_group(parameter: str, kind: type[Struct]) -> Decorator:
         return callback
 
     return decorate
+
+
+def stacked(*decorators: Decorator) -> Decorator:
+    """Return one decorator that acts as if these were written above a command in this order, which ``--help`` keeps."""
+
+    def decorate(command: Callback) -> Callback:
+        for decorator in reversed(decorators):
+            command = decorator(command)
+        return command
+
+    return decorate

@@ -9,7 +9,6 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Sequence
-from typing import Any
 
 import click
 
@@ -24,7 +23,7 @@ from celeriac.cli.hand_back import run_hand_back
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
-from celeriac.cli.typed_options import pass_group
+from celeriac.cli.typed_options import pass_group, stacked
 from celeriac.operations import NotFound, Operations, QueueCounts, WaitingFilter
 
 _SHOWN = 20
@@ -195,17 +194,14 @@ def _show_paused_keys(operations: Operations, queue: str) -> None:
         click.echo(f"Paused keys of {queue}: {', '.join(paused)}", err=True)
 
 
-def _waiting_options(command: Any) -> Any:
-    """Add the argument QUEUE and the options of a `WaitingFilter`, which is passed as `wanted`."""
-    command = pass_group("wanted", WaitingFilter)(command)
-    for option in (
-        click.option("--state", type=_STATE_CHOICE, help="Only tasks in this state."),
-        _MATCH,
-        click.option("--task", metavar="NAME", help="Only this task."),
-        click.argument("queue"),
-    ):
-        command = option(command)
-    return command
+_waiting_options = stacked(
+    click.argument("queue"),
+    click.option("--task", metavar="NAME", help="Only this task."),
+    _MATCH,
+    click.option("--state", type=_STATE_CHOICE, help="Only tasks in this state."),
+    pass_group("wanted", WaitingFilter),
+)
+"""Adds the argument QUEUE and the options of a `WaitingFilter`, which is passed as `wanted`."""
 
 
 def _open_queue(invocation: Invocation, queue: str) -> Operations:
@@ -315,10 +311,13 @@ def count(
     return 0
 
 
-def _waiting_action(command: Any) -> Any:
-    """Add the arguments and options of an action on waiting tasks."""
-    command = click.option("--all", "everything", is_flag=True, help="Select all tasks.")(bulk_options(command))
-    return _waiting_options(click.argument("ids", nargs=-1, metavar="[ID]... | -")(command))
+_waiting_action = stacked(
+    _waiting_options,
+    click.argument("ids", nargs=-1, metavar="[ID]... | -"),
+    click.option("--all", "everything", is_flag=True, help="Select all tasks."),
+    bulk_options,
+)
+"""Adds the arguments and options of an action on waiting tasks."""
 
 
 def _waiting_selection(ids: Sequence[str], wanted: WaitingFilter, *, everything: bool) -> list[str] | WaitingFilter:

@@ -7,7 +7,7 @@ Each periodic task is defined in the app's code, in the store, or in the code wi
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -26,7 +26,7 @@ from celeriac.cli.failure import EXIT_DATA, EXIT_FAILED, EXIT_USAGE, CommandErro
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.cli.typed_options import pass_group
+from celeriac.cli.typed_options import pass_group, stacked
 from celeriac.schedules import solar
 from celeriac.schedules.text import describe_schedule
 
@@ -78,28 +78,25 @@ class _EntryOptions(Struct, frozen=True):
     options: dict[str, Any] | None
 
 
-def _entry_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options that describe an entry, and pass them as `described`."""
-    command = pass_group("described", _EntryOptions)(command)
-    for option in reversed((
-        click.option("--every", type=cli_params.DURATION, metavar="DURATION", help="Run at an interval: 30s, 5m, 2h, 1d."),
-        click.option("--cron", metavar="'M H DOM MON DOW'", help="Run at the times of a crontab."),
-        click.option("--at", type=parse_iso, metavar="TIME", help="Run once, as in 2030-01-31T09:00."),
-        click.option("--solar", type=_solar, metavar="EVENT,LAT,LON", help="Run at a solar event: sunrise,51.5,-0.13."),
-        click.option("-a", "--args", type=cli_params.JSON_LIST, metavar="JSON", help="Positional arguments."),
-        click.option("-k", "--kwargs", type=cli_params.JSON_OBJECT, metavar="JSON", help="Keyword arguments."),
-        click.option("--timezone", metavar="ZONE", help="Time zone, such as Europe/Berlin. [default: the app's]"),
-        click.option("--missed", type=click.Choice(["once", "skip", "all"]), help="Runs to send after an outage. [default: once]"),
-        click.option("--deadline", "deadline_s", type=cli_params.DURATION, metavar="DURATION", help="Leave out missed runs older than this."),
-        click.option("--overlap", type=click.Choice(["allow", "skip"]), help="Whether a run may start before the last has finished."),
-        click.option("--jitter", "jitter_s", type=cli_params.DURATION, metavar="DURATION", help="Delay each run by up to this."),
-        click.option("--expires", type=cli_params.DURATION, metavar="DURATION", help="Discard a run that has not started by then."),
-        click.option("--queue", metavar="NAME", help="Send to this queue."),
-        click.option("--priority", type=int, metavar="N", help="Send with this priority."),
-        click.option("--options", type=cli_params.JSON_OBJECT, metavar="JSON", help="All options of apply_async."),
-    )):  # fmt: skip
-        command = option(command)
-    return command
+_entry_options = stacked(
+    click.option("--every", type=cli_params.DURATION, metavar="DURATION", help="Run at an interval: 30s, 5m, 2h, 1d."),
+    click.option("--cron", metavar="'M H DOM MON DOW'", help="Run at the times of a crontab."),
+    click.option("--at", type=parse_iso, metavar="TIME", help="Run once, as in 2030-01-31T09:00."),
+    click.option("--solar", type=_solar, metavar="EVENT,LAT,LON", help="Run at a solar event: sunrise,51.5,-0.13."),
+    click.option("-a", "--args", type=cli_params.JSON_LIST, metavar="JSON", help="Positional arguments."),
+    click.option("-k", "--kwargs", type=cli_params.JSON_OBJECT, metavar="JSON", help="Keyword arguments."),
+    click.option("--timezone", metavar="ZONE", help="Time zone, such as Europe/Berlin. [default: the app's]"),
+    click.option("--missed", type=click.Choice(["once", "skip", "all"]), help="Runs to send after an outage. [default: once]"),
+    click.option("--deadline", "deadline_s", type=cli_params.DURATION, metavar="DURATION", help="Leave out missed runs older than this."),
+    click.option("--overlap", type=click.Choice(["allow", "skip"]), help="Whether a run may start before the last has finished."),
+    click.option("--jitter", "jitter_s", type=cli_params.DURATION, metavar="DURATION", help="Delay each run by up to this."),
+    click.option("--expires", type=cli_params.DURATION, metavar="DURATION", help="Discard a run that has not started by then."),
+    click.option("--queue", metavar="NAME", help="Send to this queue."),
+    click.option("--priority", type=int, metavar="N", help="Send with this priority."),
+    click.option("--options", type=cli_params.JSON_OBJECT, metavar="JSON", help="All options of apply_async."),
+    pass_group("described", _EntryOptions),
+)  # fmt: skip
+"""Adds the options that describe an entry, and passes them as `described`."""
 
 
 def _fields(described: _EntryOptions, options: Any = None) -> dict[str, Any]:
