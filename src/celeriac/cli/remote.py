@@ -54,26 +54,18 @@ _NO_REPLY_COMMANDS = frozenset({"shutdown"})
 """Commands that Celery workers execute without replying."""
 
 
-class GivenRemoteOptions(Struct, frozen=True):
-    """The options of a remote command as they were given in one place, before or after the name of a subcommand."""
-
-    timeout_s: float | None = None
-    destination: tuple[str, ...] | None = None
-    wants_json: bool = False
-
-
 class RemoteOptions(Struct, frozen=True):
     """The timeout, destination and output format of a remote command."""
 
-    given_timeout_s: float | None = None
+    timeout_s: float | None = None
     """The value of ``--timeout``, if there is one."""
     destination: tuple[str, ...] | None = None
     wants_json: bool = False
 
     @property
-    def timeout_s(self) -> float:
+    def wait_s(self) -> float:
         """The longest wait for replies, for a command that has no default of its own."""
-        return DEFAULT_TIMEOUT_S if self.given_timeout_s is None else self.given_timeout_s
+        return DEFAULT_TIMEOUT_S if self.timeout_s is None else self.timeout_s
 
 
 class NodeReplies(Struct, frozen=True):
@@ -113,25 +105,25 @@ remote_options = stacked(
         help="Send only to these nodes, named as in `celeriac status`.",
     ),
     click.option("-j", "--json", "wants_json", is_flag=True, help="Print a JSON object keyed by node name."),
-    pass_group("given", GivenRemoteOptions),
+    pass_group("given", RemoteOptions),
 )
 """Adds the options shared by all remote commands, and passes them as `given`."""
 
 
-def merge_remote_options(*given: GivenRemoteOptions) -> RemoteOptions:
+def merge_remote_options(*given: RemoteOptions) -> RemoteOptions:
     """Merge the options before and after the name of a subcommand. Destinations add up, and the last timeout counts."""
     timeouts_s = [some.timeout_s for some in given if some.timeout_s is not None]
     nodes = [node for some in given for node in some.destination or ()]
     return RemoteOptions(
-        given_timeout_s=timeouts_s[-1] if timeouts_s else None,
+        timeout_s=timeouts_s[-1] if timeouts_s else None,
         destination=tuple(dict.fromkeys(nodes)) or None,
         wants_json=any(some.wants_json for some in given),
     )
 
 
-def _given_to_group(ctx: click.Context) -> GivenRemoteOptions:
+def _given_to_group(ctx: click.Context) -> RemoteOptions:
     """Return the options before the name of this context's subcommand."""
-    return GivenRemoteOptions() if ctx.parent is None else read_group(GivenRemoteOptions, ctx.parent.params)
+    return RemoteOptions() if ctx.parent is None else read_group(RemoteOptions, ctx.parent.params)
 
 
 def check_reachable(app: Celeriac, remote: RemoteOptions) -> None:
@@ -148,7 +140,7 @@ def no_replies_error(remote: RemoteOptions, why: str = "") -> CommandError:
         click.echo("{}")
     hint = f"Start a worker with `{suggest_command('worker')}`, or wait longer with -t."
     return CommandError(
-        f"No nodes replied{f': {why}' if why else f' within {remote.timeout_s:g} s'}.", hint, EXIT_UNAVAILABLE
+        f"No nodes replied{f': {why}' if why else f' within {remote.wait_s:g} s'}.", hint, EXIT_UNAVAILABLE
     )
 
 
@@ -160,7 +152,7 @@ def broadcast_command(app: Celeriac, command: str, arguments: dict[str, Any], re
     """
     check_reachable(app, remote)
     try:
-        answers: ControlReplies = app.control.ask(command, arguments, remote.destination, remote.timeout_s)
+        answers: ControlReplies = app.control.ask(command, arguments, remote.destination, remote.wait_s)
     except NotImplementedError as exc:
         raise CommandError(f"{exc}.", NO_REMOTE_CONTROL_HINT, EXIT_CONFIG) from exc
     if not answers.replies and not (answers.listeners and command in _NO_REPLY_COMMANDS):
@@ -176,7 +168,7 @@ def warn_missing_replies(invocation: Invocation, received: NodeReplies, remote: 
     wanted = received.listeners if remote.destination is None else len(remote.destination)
     missing = (wanted or 0) - received.replies
     if missing > 0:
-        click.echo(f"{counted(missing, 'node')} did not answer within {remote.timeout_s:g} s.", err=True)
+        click.echo(f"{counted(missing, 'node')} did not answer within {remote.wait_s:g} s.", err=True)
     duplicates = received.replies - len(received.answers)
     if duplicates > 0:
         click.echo("Several nodes have the same name: give each its own with `celeriac worker -n`.", err=True)
@@ -255,7 +247,7 @@ class RemoteGroup(CliCommand, click.Group):
             check_command(args[0], self.list_commands(ctx))
         return super().resolve_command(ctx, args)
 
-    def run_named(self, ctx: click.Context, name: str, given: GivenRemoteOptions) -> int:
+    def run_named(self, ctx: click.Context, name: str, given: RemoteOptions) -> int:
         """Run the subcommand that a program has named, and return its exit code.
 
         In Celery, the name is an argument of the command, so a program calls ``ctx.invoke(inspect, command="ping")``.
@@ -284,9 +276,7 @@ def remote_group(kind: Kind, doc: str, epilog: str, run: RemoteRunner) -> Remote
     @remote_options
     @click.option("-l", "--list", "wants_list", is_flag=True, help="List the available commands.")
     @click.pass_context
-    def group(
-        ctx: click.Context, /, wants_list: bool, given: GivenRemoteOptions, command: str | None = None
-    ) -> int | None:
+    def group(ctx: click.Context, /, wants_list: bool, given: RemoteOptions, command: str | None = None) -> int | None:
         assert isinstance(group, RemoteGroup)
         if wants_list:
             click.echo("\n".join(group.list_commands(ctx)))
@@ -308,7 +298,7 @@ def _build_subcommand(command: Command, run: RemoteRunner) -> click.Command:
     shown = [argument for argument in command.arguments if not argument.is_hidden]
 
     @click.pass_context
-    def callback(ctx: click.Context, /, given: GivenRemoteOptions, **values: object) -> int:
+    def callback(ctx: click.Context, /, given: RemoteOptions, **values: object) -> int:
         # The names of the other parameters are those in the declaration.
         arguments = {
             one.name: _value(command, one, values[one.name]) for one in shown if values[one.name] not in {None, ()}
@@ -359,7 +349,7 @@ def _build_custom_subcommand(custom: CustomCommand, run: RemoteRunner) -> click.
     @remote_options
     @click.argument("words", nargs=-1, metavar=custom.signature or " ".join(usage))
     @click.pass_context
-    def callback(ctx: click.Context, /, words: tuple[str, ...], given: GivenRemoteOptions) -> int:
+    def callback(ctx: click.Context, /, words: tuple[str, ...], given: RemoteOptions) -> int:
         arguments = {name: _convert(name, kind, word) for (name, kind), word in zip(positional, words, strict=False)}
         rest = words[len(positional) :]
         if custom.variadic and rest:
@@ -368,7 +358,7 @@ def _build_custom_subcommand(custom: CustomCommand, run: RemoteRunner) -> click.
         elif rest:
             raise click.UsageError(f"{custom.name} takes at most {len(positional)} arguments, not {len(words)}.")
 
-        remote = merge_remote_options(GivenRemoteOptions(timeout_s=custom.default_timeout), _given_to_group(ctx), given)
+        remote = merge_remote_options(RemoteOptions(timeout_s=custom.default_timeout), _given_to_group(ctx), given)
         return run(ctx.obj, Command(custom.name, custom.kind, custom.help), arguments, remote)
 
     return callback

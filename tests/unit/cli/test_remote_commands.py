@@ -32,7 +32,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     said: list[Any] = []
 
     def note(_app: Any, command: str, arguments: dict[str, Any], asking: Any) -> Any:
-        said.append((command, arguments, asking.timeout_s, asking.destination, asking.wants_json))
+        said.append((command, arguments, asking.wait_s, asking.destination, asking.wants_json))
         raise KeyboardInterrupt
 
     for module in ("inspect", "control"):
@@ -143,7 +143,7 @@ def test_missing_replies_and_duplicate_node_names_give_a_warning(capsys: pytest.
     fine = NodeReplies({"a": {"ok": "pong"}, "b": {"ok": "pong"}}, 2, 2)
     warn_missing_replies(Invocation(), fine, RemoteOptions())
     assert capsys.readouterr().err == ""
-    warn_missing_replies(Invocation(), NodeReplies({"a": 1}, 1, 3), RemoteOptions(given_timeout_s=2.5))
+    warn_missing_replies(Invocation(), NodeReplies({"a": 1}, 1, 3), RemoteOptions(timeout_s=2.5))
     assert "2 nodes did not answer within 2.5 s" in capsys.readouterr().err
     warn_missing_replies(Invocation(), NodeReplies({"a": 1}, 2, 2), RemoteOptions())
     assert "same name" in capsys.readouterr().err

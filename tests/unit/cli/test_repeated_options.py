@@ -11,7 +11,7 @@ from celeriac import Celeriac
 from celeriac.cli.command_table import COMMANDS
 from celeriac.cli.extensions import ExtensionCommand, StandaloneCommand
 from celeriac.cli.program import program
-from celeriac.cli.remote import GivenRemoteOptions, merge_remote_options
+from celeriac.cli.remote import RemoteOptions, merge_remote_options
 
 SELECT_NO_TASKS = set("worker beat multi call result events shell graph upgrade logtool console gateway serve".split())  # noqa: SIM905
 """The commands in which the last value of any option counts."""
@@ -163,9 +163,9 @@ def test_a_script_can_override_its_own_options_of_a_worker_as_in_celery():
 
 
 def test_destinations_before_and_after_a_remote_command_add_up():
-    before = GivenRemoteOptions(destination=("a",), timeout_s=5)
-    after = GivenRemoteOptions(destination=("b",), timeout_s=0)
+    before = RemoteOptions(destination=("a",), timeout_s=5)
+    after = RemoteOptions(destination=("b",), timeout_s=0)
 
     merged = merge_remote_options(before, after)
 
-    assert (merged.destination, merged.timeout_s) == (("a", "b"), 0)
+    assert (merged.destination, merged.wait_s) == (("a", "b"), 0)

@@ -141,7 +141,7 @@ def _revoke(
             terminate,
             arguments.get("signal", "SIGTERM"),
             reply=True,
-            timeout=remote.timeout_s,
+            timeout=remote.wait_s,
         )
     except ValueError as exc:
         raise CommandError(f"{exc}.", "Correct --signal.", EXIT_USAGE) from exc

@@ -85,7 +85,7 @@ def _stack(app: Celeriac, task_id: str, remote: RemoteOptions) -> int:
 
     check_reachable(app, remote)
     try:
-        found = app._celeriac.operations.tasks.stack(task_id, timeout_s=remote.given_timeout_s)
+        found = app._celeriac.operations.tasks.stack(task_id, timeout_s=remote.timeout_s)
     except NotFound as exc:
         raise CommandError(f"{exc.message}.", "`celeriac -A APP inspect active` lists the running tasks.") from exc
     except NotImplementedError as exc:

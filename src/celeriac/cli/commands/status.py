@@ -20,7 +20,6 @@ from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
 from celeriac.cli.remote import (
-    GivenRemoteOptions,
     NodeReplies,
     RemoteOptions,
     broadcast_command,
@@ -68,7 +67,7 @@ Exit code: 0, or 69 if no nodes replied. With --warnings: 1 if there are any.
 def status(
     invocation: Invocation,
     /,
-    given: GivenRemoteOptions,
+    given: RemoteOptions,
     wants_warnings: bool,
     test_warning: bool,
     dismiss: Sequence[str],
@@ -90,7 +89,7 @@ def status(
 
     if wants_warnings:
         with cwd_in_path():
-            warnings = app._celeriac.operations.health.warnings(timeout_s=remote.timeout_s)
+            warnings = app._celeriac.operations.health.warnings(timeout_s=remote.wait_s)
         text = "\n".join(each.text for each in warnings) or "No warnings."
         click.echo(as_data.dump(msgspec.to_builtins(warnings)) if remote.wants_json else text)
         return EXIT_FAILED if warnings else 0
@@ -140,7 +139,7 @@ def _warn(invocation: Invocation, app: Celeriac, remote: RemoteOptions) -> None:
     servers = app._celeriac.operations.servers
     with suppress(CeleriacError), cwd_in_path():  # the exit code is about the nodes alone
         if servers.broker_facts().shared and servers.missing_database() is None:
-            for warning in app._celeriac.operations.health.warnings(timeout_s=remote.timeout_s):
+            for warning in app._celeriac.operations.health.warnings(timeout_s=remote.wait_s):
                 click.echo(f"Warning: {warning.text}", err=True)
             _print_kept_failures(app)
 
