@@ -54,10 +54,9 @@ class DeferredRun(Struct, frozen=True):
     run: Callable[[], int]
 
 
-def _names_app(ctx: click.Context) -> bool:
-    """Return whether an app was named with ``-A`` or handed in by the calling program."""
-    invocation = ctx.obj
-    return isinstance(invocation, Invocation) and bool(invocation.app_path or invocation.app is not None)
+def names_app(ctx: click.Context) -> bool:
+    """Return whether the global options have been read, and name an app."""
+    return isinstance(ctx.obj, Invocation) and ctx.obj.names_app
 
 
 class GlobalOptionHint(click.Command):
@@ -119,7 +118,7 @@ class GlobalOptionHint(click.Command):
 
     def _load_user_options(self, ctx: click.Context) -> bool:
         """Import the app, if one is named, and return whether that has added options to this command."""
-        return _names_app(ctx) and load_options(ctx, lambda: import_app(ctx.obj))
+        return names_app(ctx) and load_options(ctx, lambda: import_app(ctx.obj))
 
     def _parse(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments without the app. If an option or a pool is unknown, import the app and try again."""
@@ -130,7 +129,7 @@ class GlobalOptionHint(click.Command):
             if not self._load_user_options(ctx):
                 raise
         except click.BadParameter as error:
-            if not isinstance(error.__cause__, UnknownPool) or not _names_app(ctx):
+            if not isinstance(error.__cause__, UnknownPool) or not names_app(ctx):
                 raise
             self._load_user_options(ctx)  # the app may add the pool's name
 

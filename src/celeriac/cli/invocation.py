@@ -37,6 +37,11 @@ class Invocation(Struct, frozen=True):
     workdir: str = ""
     """The working directory before the app was imported, which may change it. Empty for an app that was handed in."""
 
+    @property
+    def names_app(self) -> bool:
+        """Whether an app was named with ``-A`` or handed in by the calling program."""
+        return bool(self.app_path) or self.app is not None
+
 
 def load_app(invocation: Invocation) -> Celeriac:
     """Return the app as `import_app` does, after passing it the values of its own command-line options."""

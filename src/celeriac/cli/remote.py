@@ -28,7 +28,7 @@ from celeriac._core.control.commands import (
     find_command,
 )
 from celeriac.cli.admin import check_shared
-from celeriac.cli.command import CliCommand, OverridableOption, check_command
+from celeriac.cli.command import CliCommand, OverridableOption, check_command, names_app
 from celeriac.cli.failure import (
     EXIT_CONFIG,
     EXIT_FAILED,
@@ -319,7 +319,7 @@ def _custom_commands(ctx: click.Context, must_import: bool = False) -> Mapping[s
     `must_import`, so that the built-in commands can still be listed. A task module that fails gives one notice.
     """
     invocation = ctx.obj
-    if isinstance(invocation, Invocation) and (invocation.app_path or invocation.app is not None):
+    if names_app(ctx):
         try:
             with cwd_in_path():
                 import_app(invocation)._celeriac.load_tasks()

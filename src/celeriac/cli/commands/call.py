@@ -128,7 +128,7 @@ def _send(
 
     Otherwise send by name.
     """
-    if invocation.app_path or invocation.app is not None:
+    if invocation.names_app:
         with cwd_in_path():
             tasks = app._celeriac.load_tasks()
         if name in tasks:

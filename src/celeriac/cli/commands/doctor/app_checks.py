@@ -79,7 +79,7 @@ class Loaded:
         self.failure: Finding | None = None
         """The error of the import, if it has failed. `app` is still set if only the import of the tasks has failed."""
 
-        if invocation.app_path or invocation.app is not None:
+        if invocation.names_app:
             try:
                 with cwd_in_path():
                     self._load(invocation)
