@@ -9,6 +9,7 @@ from msgspec import structs
 
 from celeriac.cli.command import OverridableCommand
 from celeriac.cli.failure import EXIT_SOFTWARE, CommandError
+from celeriac.cli.find_app import user_traceback
 from celeriac.cli.invocation import Invocation, import_app, load_app
 
 if TYPE_CHECKING:
@@ -85,8 +86,6 @@ def load_command(name: str) -> click.Command | None:
     try:
         command = entry.load()
     except Exception as exc:
-        from celeriac.cli.find_app import user_traceback
-
         hint = "Repair or uninstall the package that provides it."
         if isinstance(exc, ModuleNotFoundError) and exc.name == "celery":
             hint = "It is written for Celery; install Celeriac's `celery` package (see docs/reference/celery/switching.md)."

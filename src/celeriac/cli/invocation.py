@@ -11,9 +11,12 @@ from msgspec import Struct
 
 from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.errors import CeleriacError
+from celeriac._settings.sources import read_source, resolve
+from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
 from celeriac.cli import commands
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_SOFTWARE, EXIT_USAGE, CommandError
+from celeriac.cli.find_app import AppNotFound, cwd_in_path, find_app, user_traceback
 from celeriac.cli.user_options import apply_user_options
 
 _USEFUL_WITHOUT_STORE = frozenset({"worker", "shell", "migrate", "graph", "report", "upgrade"})
@@ -75,8 +78,6 @@ def _import_app(invocation: Invocation) -> Celeriac:
     if not invocation.app_path:
         return _default_app(invocation)
 
-    from celeriac.cli.find_app import AppNotFound, find_app
-
     try:
         app = find_app(invocation.app_path)
     except AppNotFound as exc:
@@ -90,9 +91,6 @@ def _import_app(invocation: Invocation) -> Celeriac:
 
 def _read_settings(app: Celeriac, config: str = "") -> None:
     """Load the app's configuration now, so that errors are reported before the command does anything."""
-    from celeriac._settings.sources import read_source, resolve
-    from celeriac.cli.find_app import cwd_in_path, user_traceback
-
     try:
         with cwd_in_path():
             if config:
@@ -113,8 +111,6 @@ def _read_settings(app: Celeriac, config: str = "") -> None:
 
 
 def _default_app(invocation: Invocation) -> Celeriac:
-    from celeriac._state import get_current_app
-
     app: Celeriac = get_current_app()
     # `is_fallback` marks an app that Celeriac has created because the program has none, and sending a task with such an
     # app gives a warning. The notice below takes the place of that warning.
@@ -154,8 +150,6 @@ def _needs_store() -> bool:
 
 def load_tasks(app: Celeriac) -> list[str]:
     """Import the app's task modules and return the names of the user's tasks."""
-    from celeriac.cli.find_app import user_traceback
-
     try:
         registry = app._celeriac.load_tasks()
     except CeleriacError:

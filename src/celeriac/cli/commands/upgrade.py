@@ -7,18 +7,18 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from celeriac._settings.sources import resolve
+from celeriac._settings.upgrade import SettingFinding, SettingsReview, SettingVerdict, detect_namespace, review
 from celeriac.cli.command import CliGroup, OverridableCommand, ignored_option, json_option
 from celeriac.cli.failure import EXIT_FAILED, EXIT_SOFTWARE, EXIT_USAGE, CommandError
+from celeriac.cli.find_app import cwd_in_path, user_traceback
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.as_data import dump
 from celeriac.cli.output.text import counted
-
-if TYPE_CHECKING:
-    from celeriac._settings.upgrade import SettingFinding, SettingsReview, SettingVerdict
 
 _EPILOG = """
 \b
@@ -72,8 +72,6 @@ def upgrade() -> None:
 @click.pass_obj
 def settings(invocation: Invocation, /, source: str | None, namespace: str | None, wants_json: bool) -> int:
     """Check the Celery settings in SOURCE: a file, a module, or a class or dict in one. Nothing is modified."""
-    from celeriac._settings.upgrade import detect_namespace, review
-
     if source is None:
         if not invocation.app_path:
             raise CommandError(
@@ -97,9 +95,6 @@ def settings(invocation: Invocation, /, source: str | None, namespace: str | Non
 
 def _read(source: str) -> Any:
     """Load the module, class or mapping that `source` names, or raise `CommandError`."""
-    from celeriac._settings.sources import resolve
-    from celeriac.cli.find_app import cwd_in_path, user_traceback
-
     path, _, attribute = source.partition(":")
     try:
         with cwd_in_path():
