@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pkgutil
 import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import click
@@ -53,6 +55,13 @@ def load_app(invocation: Invocation) -> Celeriac:
         notice(invocation, "--loader has no effect: use --config, or config_from_object in the app.")
     apply_user_options(app)
     return app
+
+
+@contextmanager
+def using_app(invocation: Invocation) -> Iterator[Celeriac]:
+    """Load the app, and close it after the block. In the block, its task modules are found in the working directory."""
+    with closing(load_app(invocation)) as app, cwd_in_path():
+        yield app
 
 
 def is_app_imported(invocation: Invocation) -> bool:

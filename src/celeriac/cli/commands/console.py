@@ -6,7 +6,6 @@ import logging
 import pkgutil
 import secrets
 from collections.abc import Sequence
-from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
@@ -14,8 +13,7 @@ import click
 
 from celeriac.cli.command import OverridableCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
-from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app, load_tasks
+from celeriac.cli.invocation import Invocation, load_tasks, using_app
 from celeriac.cli.serving import ServerOptions, read_access, server_options
 from celeriac.web.security import is_loopback, serve
 
@@ -67,7 +65,7 @@ def console(
         if not invocation.quiet:
             click.echo(f"Console at {url}", err=True)
 
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         load_tasks(app)  # first, to report an import error with a hint
         _print_actions(invocation)
         asgi_app = console_app(app, access=access, authorize=_import_authorize(authorize))

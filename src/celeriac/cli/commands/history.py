@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import closing
 from datetime import datetime
 from typing import TYPE_CHECKING
 
@@ -17,8 +16,7 @@ from celeriac.cli.bulk import warn_of_unreadable
 from celeriac.cli.command import CliCommand, json_option
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.filters import match_option
-from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app, suggest_command
+from celeriac.cli.invocation import Invocation, suggest_command, using_app
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import one_line
 from celeriac.cli.typed_options import pass_group
@@ -72,7 +70,7 @@ def history(invocation: Invocation, /, task_id: str | None, wanted: _Filters, li
     if task_id is not None and wanted != _Filters():
         raise CommandError("An id and filters cannot be combined.", "Pass either an id or filters.", EXIT_USAGE)
 
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         if task_id is None:
             pages = _search(app, wanted, limit)
             page = RunPage([run for each in pages for run in each.runs], pages[-1].next_before_at)

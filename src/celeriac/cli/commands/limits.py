@@ -9,15 +9,14 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Literal
 
 import click
 from msgspec import to_builtins
 
 from celeriac.cli.command import CliCommand, CliGroup, json_option, pass_json_on
-from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice
+from celeriac.cli.invocation import Invocation, load_tasks, notice, using_app
 from celeriac.cli.output import as_data
 
 if TYPE_CHECKING:
@@ -48,7 +47,7 @@ _key_option = click.option(
 
 @contextmanager
 def _limits(invocation: Invocation) -> Iterator[LimitOperations]:
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         load_tasks(app)
         yield app._celeriac.operations.limits
 

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import closing
 from typing import Any
 
 import click
 
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_FAILED
-from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice
+from celeriac.cli.invocation import Invocation, load_tasks, notice, using_app
 from celeriac.cli.output import as_data
 from celeriac.cli.params import JsonType
 
@@ -37,7 +35,7 @@ def notify(invocation: Invocation, /, task_id: str, name: str, value: Any, key: 
 
     The task keeps each event until a wait reads it, so without --key a second command sends a second event.
     """
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         load_tasks(app)  # to know which are durable
         before = app._celeriac.operations.tasks.journal(task_id)
         is_accepted = app._celeriac.operations.tasks.notify(task_id, name, value, key=key)

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import closing
-
 import click
 
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_FAILED
-from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app, load_tasks
+from celeriac.cli.invocation import Invocation, load_tasks, using_app
 from celeriac.cli.output.task import show_task
 from celeriac.operations.timeline.reading import MEMBERS_DEFAULT, MEMBERS_MAX
 
@@ -37,7 +34,7 @@ def task(invocation: Invocation, /, task_id: str, wants_all: bool, wants_traceba
     That is its call, its state, its workflow, its result or what has failed or is being retried, and its timeline: the
     steps, waits and calls of a durable task, or the attempts of any other. Runs that have ended come from the task history.
     """
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         load_tasks(app)  # for their limits
         operations = app._celeriac.operations
         members_max = MEMBERS_MAX if wants_all else MEMBERS_DEFAULT

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from contextlib import closing
 from typing import TYPE_CHECKING
 
 import click
@@ -13,8 +12,7 @@ from msgspec.structs import replace
 
 from celeriac.cli.command import CliCommand, json_option
 from celeriac.cli.failure import CommandError
-from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app, suggest_command
+from celeriac.cli.invocation import Invocation, suggest_command, using_app
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import one_line
 
@@ -57,7 +55,7 @@ def top(
 ) -> None:
     """Show the wait, run time, CPU time and memory of each task, or of TASK for each value of an argument."""
     shown = slice(limit or None)
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         stats = app._celeriac.operations.stats
         if task is not None:
             found = stats.get(task, period, sort=sort or "p95")

@@ -6,7 +6,6 @@ which adds the state, the workflow, the current run, and the error with which th
 
 from __future__ import annotations
 
-from contextlib import closing
 from typing import Any
 
 import click
@@ -15,8 +14,7 @@ from msgspec import to_builtins
 from celeriac._core.model.advice.shell import quote
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_FAILED
-from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
+from celeriac.cli.invocation import Invocation, load_tasks, suggest_command, using_app
 from celeriac.cli.output import as_data
 from celeriac.cli.output.task import (
     echo_lines,
@@ -63,7 +61,7 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
     letter, behind earlier tasks with its key, or waiting for an earlier step of its workflow, which may have failed.
     For a task that has failed or is being retried, it names the step, the call and the error.
     """
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         load_tasks(app)  # for their limits
         operations = app._celeriac.operations
         timeline = operations.timelines.read(task_id)

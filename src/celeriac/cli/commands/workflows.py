@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from contextlib import closing
 
 import click
 import msgspec
@@ -15,8 +14,7 @@ from celeriac.cli.admin import print_history_hint
 from celeriac.cli.bulk import warn_of_unreadable
 from celeriac.cli.command import CliCommand, json_option, limit_option
 from celeriac.cli.failure import EXIT_USAGE, CommandError
-from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
+from celeriac.cli.invocation import Invocation, load_tasks, notice, suggest_command, using_app
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted, one_line
 from celeriac.cli.workflow_options import FILTER_OPTIONS, filter_options
@@ -93,7 +91,7 @@ def workflows(
 def _list_workflows(
     invocation: Invocation, wanted: WorkflowFilter, limit: int, cursor: str | None, *, wants_json: bool
 ) -> None:
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         page = app._celeriac.operations.workflows.list(wanted, limit=limit or None, cursor=cursor)
 
     if wants_json:
@@ -201,7 +199,7 @@ def _error_of(workflow: WorkflowSummary) -> str:
 
 
 def _dismiss_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) -> None:
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         app._celeriac.operations.workflows.dismiss(task_id)
         click.echo(as_data.dump({"dismissed": task_id}) if wants_json else f"Dismissed {task_id}.")
 
@@ -209,7 +207,7 @@ def _dismiss_workflow(invocation: Invocation, task_id: str, *, wants_json: bool)
 def _show_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) -> None:
     from celeriac.cli.output.task import show_task
 
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         load_tasks(app)  # for their limits
         operations = app._celeriac.operations
         timeline = operations.timelines.read(task_id)
