@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 
 import click
@@ -63,7 +62,7 @@ def failures(ctx: click.Context, /, wanted: FailureFilter, wants_json: bool) -> 
 
     from celeriac.cli.output.tables import make_display, show_failure_groups
 
-    show_failure_groups(make_display(invocation, time.time()), summary.groups)
+    show_failure_groups(make_display(invocation), summary.groups)
     if summary.groups:
         total = sum(group.count for group in summary.groups)
         click.echo(f"{counted(total, 'task')} in {counted(len(summary.groups), 'group')}.")
@@ -103,7 +102,7 @@ def list_tasks(invocation: Invocation, /, wanted: FailureFilter, limit: int, wan
     else:
         from celeriac.cli.output.tables import make_display, show_dead_letters
 
-        show_dead_letters(make_display(invocation, time.time()), page.tasks)
+        show_dead_letters(make_display(invocation), page.tasks)
 
     if page.next_until is not None:
         total = _known_total(operations, wanted)

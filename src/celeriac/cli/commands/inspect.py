@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -132,7 +131,7 @@ def _show_tasks(invocation: Invocation, command: Command, answers: dict[str, Any
     from celeriac.cli.output.nodes import show_scheduled, show_tasks
     from celeriac.cli.output.tables import make_display
 
-    display = make_display(invocation, time.time())
+    display = make_display(invocation)
     if command.name == "scheduled":
         # Nodes that consume from the same queue report the same tasks.
         unique = {entry["request"]["id"]: entry for entries in answers.values() for entry in entries}

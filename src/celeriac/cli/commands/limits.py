@@ -7,7 +7,6 @@ A limit may apply separately to each key, such as ``customer=acme``. `LimitStatu
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Literal
@@ -180,4 +179,4 @@ def _show(invocation: Invocation, uses: Sequence[tuple[LimitStatus, LimitUse]]) 
             count(use.running or 0),
             Text(", ".join(notes), style="yellow"),
         )
-    make_display(invocation, time.time()).console.print(rows)
+    make_display(invocation).console.print(rows)

@@ -7,7 +7,6 @@ change nothing yet: they return an action, which `run_bulk` previews, confirms a
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Sequence
 
 import click
@@ -106,7 +105,7 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float
 
     from celeriac.cli.output.tables import make_display, show_depths
 
-    show_depths(make_display(invocation, time.time()), [each.depth for each in stats], stats)
+    show_depths(make_display(invocation), [each.depth for each in stats], stats)
     _print_hints(invocation, [each.depth for each in stats])
     return 0
 
@@ -159,7 +158,7 @@ def peek(invocation: Invocation, /, queue: str, limit: int, force: bool, wants_j
 
     from celeriac.cli.output.tables import make_display, show_waiting
 
-    show_waiting(make_display(invocation, time.time()), waiting)
+    show_waiting(make_display(invocation), waiting)
     return 0
 
 
@@ -182,7 +181,7 @@ def keys(invocation: Invocation, /, queue: str, limit: int, key: str | None, wan
     elif found:
         from celeriac.cli.output.tables import make_display, show_keys
 
-        show_keys(make_display(invocation, time.time()), found)
+        show_keys(make_display(invocation), found)
     else:
         click.echo(f"No task of the queue {queue} waits under {'a' if key is None else 'that'} key.")
     _show_paused_keys(operations, queue)
@@ -253,7 +252,7 @@ def search(
     from celeriac.cli.output.tables import make_display, show_waiting
 
     if page.tasks:
-        show_waiting(make_display(invocation, time.time()), page.tasks)
+        show_waiting(make_display(invocation), page.tasks)
     elif page.cursor is None:
         click.echo("No matching tasks.")
 
@@ -296,7 +295,7 @@ def count(
     from celeriac.cli.output.tables import make_display, show_counts
 
     if shown:
-        show_counts(make_display(invocation, time.time()), by or "task", shown, total, found.is_sample)
+        show_counts(make_display(invocation), by or "task", shown, total, found.is_sample)
     else:
         click.echo("No matching tasks.")
 

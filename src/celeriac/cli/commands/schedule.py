@@ -6,7 +6,6 @@ Each periodic task is defined in the app's code, in the store, or in the code wi
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
@@ -344,7 +343,7 @@ def _show(invocation: Invocation, infos: Sequence[EntryInfo]) -> None:
                 coming = Text(f"overdue since {_local(info.overdue_since)}", style="red")
             cells = [Text(entry.task), Text(describe_schedule(entry.schedule)), coming]
         rows.add_row(Text(str(info.name)), *cells, _local(info.last_run_at), count(info.total_run_count), info.source)
-    make_display(invocation, time.time()).console.print(rows)
+    make_display(invocation).console.print(rows)
 
     for info in infos:
         if info.error:

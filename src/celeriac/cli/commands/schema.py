@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 
 import click
@@ -64,7 +63,7 @@ def _show_requirements(invocation: Invocation, action: str, queues: Sequence[str
     if action == "show":
         from celeriac.cli.output.tables import make_display, show_resources
 
-        show_resources(make_display(invocation, time.time()), requirements.resources)
+        show_resources(make_display(invocation), requirements.resources)
         click.echo("\nWith -Q, add the queues that only calls or router functions name. To grant these rights:\n")
     click.echo(requirements.grant)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -169,7 +168,7 @@ def _show_nodes(invocation: Invocation, app: Celeriac, remote: RemoteOptions) ->
         from celeriac.cli.output.nodes import show_nodes
         from celeriac.cli.output.tables import make_display
 
-        show_nodes(make_display(invocation, time.time()), nodes.answers)
+        show_nodes(make_display(invocation), nodes.answers)
 
     if not remote.wants_json and (is_for_scripts() or not invocation.quiet):
         print_count(nodes)

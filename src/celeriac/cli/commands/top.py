@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -124,7 +123,7 @@ def _print_table(invocation: Invocation, title: str, rows: Sequence[RunStats]) -
             "-" if row.memory_growth_bytes is None else f"{row.memory_growth_bytes / 2**20:+,.1f} MB",
             *([count(row.discarded, "yellow")] if has_discarded else ()),
         )
-    make_display(invocation, time.time()).console.print(made)
+    make_display(invocation).console.print(made)
 
 
 def _describe(outlier: Outlier) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 
 import click
@@ -131,7 +130,8 @@ def _show_rows(invocation: Invocation, listed: Sequence[WorkflowSummary]) -> Non
 
     from celeriac.cli.output.tables import format_duration, make_display, table
 
-    now = time.time()
+    display = make_display(invocation)
+    now = display.now
     rows = table(
         ("id", False),
         ("workflow", False),
@@ -151,7 +151,7 @@ def _show_rows(invocation: Invocation, listed: Sequence[WorkflowSummary]) -> Non
             "-" if each.started_at is None else f"{format_duration(now - each.started_at)} ago",
             Text("; ".join(filter(None, (_wait_of(each, now), _error_of(each)))) or "-", "red" if each.error else ""),
         )
-    make_display(invocation, now).console.print(rows)
+    display.console.print(rows)
 
 
 def _title_of(workflow: WorkflowSummary) -> str:
@@ -246,7 +246,7 @@ def _show_graph(invocation: Invocation, graph: WorkflowGraph) -> None:
         state = Text(f"{word} <- failed here", style="red") if node.id in failed and not node.folded else Text(word)
         shown_id = f"{sum(node.folded.values()):,} more" if node.folded else node.id
         rows.add_row(str(node.column + 1), Text(shown_id, no_wrap=True), Text(node.name or "?"), state)
-    make_display(invocation, time.time()).console.print(rows)
+    make_display(invocation).console.print(rows)
 
     for step in graph.failed:
         click.secho(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Iterable, Sequence
 from typing import Literal
 
@@ -38,12 +39,12 @@ class Display(Struct, frozen=True):
     now: float
 
 
-def make_display(invocation: Invocation, now: float) -> Display:
+def make_display(invocation: Invocation) -> Display:
     """Create the display for standard output, with colour on a terminal unless it is disabled."""
     width = None if sys.stdout.isatty() else _PIPE_WIDTH
     color_system: Literal["auto"] | None = None if invocation.color is False else "auto"
     console = UncroppedConsole(color_system=color_system, highlight=False, width=width)
-    return Display(console, now)
+    return Display(console, time.time())
 
 
 def table(*columns: tuple[str, bool]) -> Table:

@@ -26,7 +26,7 @@ _AROUND = 7
 @contextmanager
 def live(invocation: Invocation, state: State, freq_s: float, keys: KeyCommands) -> Iterator[None]:
     """Show workers and recent tasks until the block exits. A thread redraws them every `freq_s` seconds."""
-    console = make_display(invocation, time.time()).console
+    console = make_display(invocation).console
 
     def draw() -> Group:
         rows_max = max(1, console.height - len(state.workers) - _AROUND)
