@@ -35,11 +35,6 @@ _SHOWN_MAX = 60
 """Number of characters shown around a JSON syntax error; chosen to fit on one terminal line."""
 
 
-def _bad_parameter(message: str, param: click.Parameter | None, ctx: click.Context | None) -> click.BadParameter:
-    """Build an error that names the option."""
-    return click.BadParameter(message, ctx=ctx, param=param)
-
-
 class OrEmpty(_ParamType):
     """A value of another type, or an empty text, which counts as not given: ``--concurrency=$UNSET``."""
 
@@ -92,10 +87,10 @@ class JsonType(_ParamType):
         try:
             found = json.loads(value)
         except ValueError as exc:
-            raise _bad_parameter(f"{_json_error(value, exc)}\nExample: {self._example}", param, ctx) from exc
+            self.fail(f"{_json_error(value, exc)}\nExample: {self._example}", param, ctx)
         if not isinstance(found, self._kind):
             wanted = "a list" if self._kind is list else "an object"
-            raise _bad_parameter(f"{value} is valid JSON, but not {wanted}. Example: {self._example}", param, ctx)
+            self.fail(f"{value} is valid JSON, but not {wanted}. Example: {self._example}", param, ctx)
         return found
 
 
@@ -122,7 +117,7 @@ class DateTimeType(_ParamType):
             return value
         moment = parse_datetime(str(value))
         if moment is None:
-            raise _bad_parameter(f"{value!r} is not a valid date and time. Example: {_example_datetime()}", param, ctx)
+            self.fail(f"{value!r} is not a valid date and time. Example: {_example_datetime()}", param, ctx)
         return moment
 
 
@@ -133,15 +128,15 @@ class SecondsOrDateTimeType(DateTimeType):
         """Return seconds as a float, or an aware datetime."""
         try:
             seconds = float(value)
-        except (TypeError, ValueError) as exc:
+        except (TypeError, ValueError):
             moment = parse_datetime(str(value))
             if moment is None:
                 text = f"{value!r} is neither seconds (300) nor a date and time ({_example_datetime()})"
-                raise _bad_parameter(text, param, ctx) from exc
+                self.fail(text, param, ctx)
             return moment
 
         if not math.isfinite(seconds):
-            raise _bad_parameter(
+            self.fail(
                 f"{value!r} is not a valid time. Use seconds (300) or a date and time ({_example_datetime()})",
                 param,
                 ctx,
@@ -164,7 +159,7 @@ class DurationType(_ParamType):
             if seconds or self._may_be_zero:
                 return seconds
         text = f"{value!r} is not a valid duration. Use 300ms, 30s, 5m, 2h, 1d, or a number of seconds."
-        raise _bad_parameter(text, param, ctx)
+        return self.fail(text, param, ctx)
 
 
 class SinceType(_ParamType):
@@ -177,7 +172,7 @@ class SinceType(_ParamType):
         try:
             return since_at(float(value) if _POSIX_TIME.fullmatch(str(value)) else value, time.time())
         except InvalidArgument as exc:
-            raise _bad_parameter(exc.message, param, ctx) from exc
+            self.fail(exc.message, param, ctx)
 
 
 def parse_datetime(text: str) -> datetime | None:
@@ -206,7 +201,7 @@ class NameListType(_ParamType):
         names = [part.strip() for part in str(value).split(",")]
         found = tuple(dict.fromkeys(name for name in names if name))
         if not found:
-            raise _bad_parameter("no name given. Separate names with commas: mail,celery", param, ctx)
+            self.fail("no name given. Separate names with commas: mail,celery", param, ctx)
         return found
 
 
@@ -227,7 +222,7 @@ class LogLevelType(_ParamType):
             return "CRITICAL" if text == "FATAL" else text
         near = difflib.get_close_matches(text, self._NAMES, n=1, cutoff=DID_YOU_MEAN_CUTOFF)
         meant = f" Did you mean {near[0]}?" if near else ""
-        raise _bad_parameter(f"{value!r} is not a log level. Use one of {', '.join(self._NAMES)}.{meant}", param, ctx)
+        return self.fail(f"{value!r} is not a log level. Use one of {', '.join(self._NAMES)}.{meant}", param, ctx)
 
 
 class PriorityType(_ParamType):
@@ -243,7 +238,7 @@ class PriorityType(_ParamType):
             return text
         if text.isdigit() and int(text) <= PRIORITY_MAX:
             return int(text)
-        raise _bad_parameter(
+        return self.fail(
             f"{value!r} is not a priority. Use 0 to 9 (up to 255 on RabbitMQ), or {', '.join(self._NAMES)}.", param, ctx
         )
 
@@ -258,7 +253,8 @@ class PoolListType(_ParamType):
         try:
             return ",".join(parse_pool_names(str(value)))
         except ImproperlyConfigured as exc:
-            raise _bad_parameter(str(exc), param, ctx) from exc
+            # Not `fail`: the command's parser reads the cause, to learn whether the app may still add this pool.
+            raise click.BadParameter(str(exc), ctx, param) from exc
 
 
 JSON_LIST = JsonType(list, "-a '[2, \"text\"]'")
