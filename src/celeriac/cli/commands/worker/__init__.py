@@ -112,6 +112,11 @@ class WorkerOptions(DaemonOptions, frozen=True):
     settings: Sequence[str] = ()
 
 
+_DAEMON_OPTIONS = ("detach", "executable", "pidfile", "uid", "gid", "umask")
+_APPLIED_BY_COMMAND = frozenset({*_DAEMON_OPTIONS, "autoreload", "include", "log_json", "grace", "purge", "settings"})
+"""The options that this module applies itself. All others are passed to ``app.Worker`` under their own names."""
+
+
 @click.command(cls=OverridableCommand, epilog=_EPILOG)
 @click.option(
     "-n",
@@ -415,39 +420,11 @@ def _make_worker(
 
 def _worker_arguments(options: WorkerOptions) -> dict[str, Any]:
     """Return the keyword arguments of ``app.Worker`` for the options that were given."""
-    return without_none(
-        {
-            "hostname": node_name(options.hostname, socket.gethostname()),
-            "loglevel": options.loglevel,
-            "logfile": options.logfile,
-            "pool_start_method": options.pool_start_method,
-            # As in Celery, 0 defers to the setting, in which 0 means no limit.
-            "prefetch_multiplier": options.prefetch_multiplier or None,
-            "concurrency": options.concurrency,
-            "pool": options.pool,
-            "single_process": options.single_process,
-            "async_slots": options.async_slots,
-            "autoscale": options.autoscale,
-            "queues": options.queues,
-            "exclude_queues": options.exclude_queues,
-            "time_limit": options.time_limit,
-            "soft_time_limit": options.soft_time_limit,
-            "max_tasks_per_child": options.max_tasks_per_child,
-            "max_memory_per_child": options.max_memory_per_child,
-            "task_events": options.task_events,
-            "task_history": options.task_history,
-            "without_heartbeat": options.without_heartbeat,
-            "heartbeat_interval": options.heartbeat_interval,
-            "gossip": options.gossip,
-            "mingle": options.mingle,
-            "statedb": options.statedb,
-            "http_port": options.http_port,
-            "http_host": options.http_host,
-            "beat": options.beat,
-            "scheduler": options.scheduler,
-            "schedule_filename": options.schedule_filename,
-        }
-    )
+    arguments = {name: value for name, value in structs.asdict(options).items() if name not in _APPLIED_BY_COMMAND}
+    arguments["hostname"] = node_name(options.hostname, socket.gethostname())
+    # As in Celery, 0 defers to the setting, in which 0 means no limit.
+    arguments["prefetch_multiplier"] = options.prefetch_multiplier or None
+    return without_none(arguments)
 
 
 def _describe_app(invocation: Invocation, app: Celeriac) -> str:
