@@ -71,8 +71,7 @@ def read_source(source: Any, namespace: str | None = None) -> dict[str, Any]:
 
     settings: dict[str, Any] = {}
     for _, name, value in iter_settings(keys):
-        if name not in SETTINGS:
-            check_name(name)
+        check_name(name)
         settings[name] = checked_value(name, value)
 
     if unread := outside_namespace(source, namespace, settings):

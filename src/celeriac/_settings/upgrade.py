@@ -119,8 +119,7 @@ def review(source: Any, namespace: str | None = None) -> SettingsReview:
 
 def _finding(written: str, name: str, value: Any) -> SettingFinding:
     try:
-        if name not in SETTINGS:
-            check_name(name)
+        check_name(name)
         checked_value(name, value)
     except ImproperlyConfigured as exc:
         return SettingFinding(written, name, value, "refused", str(exc))

@@ -487,9 +487,7 @@ class Control:
         if pattern is None or names is not None:
             return Request(command, arguments or {}, None if names is None else tuple(names))
         if not callable(matcher):
-            return Request(
-                command, arguments or {}, pattern=pattern, matcher=_check_matcher(pattern, matcher or "glob")
-            )
+            return Request(command, arguments or {}, pattern=pattern, matcher=matcher or "glob")
 
         # A matcher function cannot be sent to the nodes, so ping them and match their names here.
         online = [
@@ -502,16 +500,13 @@ def _check_selection(destination: object, pattern: str | None, matcher: Matcher 
     """Raise ValueError unless the arguments can select nodes."""
     if destination is not None and not isinstance(destination, (str, list, tuple, set, frozenset)):
         raise ValueError(f"destination must be a list of node names, not {destination!r}")
-    if destination is None and pattern is not None and not callable(matcher):
-        _check_matcher(pattern, matcher or "glob")
+    if destination is not None or pattern is None or callable(matcher):
+        return
 
-
-def _check_matcher(pattern: str, matcher: str) -> str:
-    if matcher not in {"glob", "pcre"}:
+    if matcher and matcher not in {"glob", "pcre"}:
         raise ValueError(f"matcher={matcher!r} is unknown; give 'glob', 'pcre' or a function")
     if matcher == "pcre":
         re.compile(pattern)
-    return matcher
 
 
 def _log_unheard(command: str) -> None:

@@ -311,12 +311,12 @@ class AppInternals:
             attach_frames(meta)
         return meta
 
-    def declare_queue(self, queue: Any, broker: Broker | None = None) -> None:
+    def declare_queue(self, queue: Any, broker: Broker) -> None:
         """Declare a queue and its bindings for messages that are not tasks. Workers take no tasks from it.
 
         Args:
             queue: A `Queue` or a queue name.
-            broker: An open broker to use instead of this process's shared one.
+            broker: The open broker on which to declare it.
 
         Raises:
             BrokerUnavailable: The broker cannot be reached.
@@ -324,7 +324,7 @@ class AppInternals:
         """
         from celeriac._client.messages import declare_queue  # imported lazily: rarely needed
 
-        declare_queue(self.app.conf, broker or self.producer.broker(), queue)
+        declare_queue(self.app.conf, broker, queue)
 
     def register(self, task: Task[Any, Any], schedule: Any) -> None:
         """Bind a task and add it to the registry, and with a `schedule` to the periodic tasks."""

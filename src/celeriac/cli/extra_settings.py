@@ -16,19 +16,11 @@ _TYPED = re.compile(r"\((?P<type>[a-z]+)\)(?P<value>.*)", re.DOTALL)
 
 
 def _flag(text: str) -> bool:
-    try:
-        return {
-            "true": True,
-            "yes": True,
-            "on": True,
-            "1": True,
-            "false": False,
-            "no": False,
-            "off": False,
-            "0": False,
-        }[text.lower()]
-    except KeyError:
-        raise ValueError(f"{text!r} is neither true nor false") from None
+    if text.lower() in {"true", "yes", "on", "1"}:
+        return True
+    if text.lower() in {"false", "no", "off", "0"}:
+        return False
+    raise ValueError(f"{text!r} is neither true nor false")
 
 
 _TYPES: dict[str, Callable[[str], Any]] = {
@@ -43,11 +35,11 @@ _TYPES: dict[str, Callable[[str], Any]] = {
 }
 
 
-def read_settings(arguments: Iterable[str], group: str = "worker") -> dict[str, Any]:
+def read_settings(arguments: Iterable[str]) -> dict[str, Any]:
     """Parse ``key=value`` arguments into settings.
 
-    Dots in a key become underscores, and a key that starts with a dot is prefixed with `group`. A value is parsed as
-    JSON if possible (8, true, null, ["a"]) and is a string otherwise. A prefix sets the type explicitly: ``(str)8``.
+    Dots in a key become underscores, and a key that starts with a dot is prefixed with ``worker``. A value is parsed
+    as JSON if possible (8, true, null, ["a"]) and is a string otherwise. A prefix sets the type explicitly: ``(str)8``.
     So ``worker.prefetch_multiplier=8`` gives ``{"worker_prefetch_multiplier": 8}``.
 
     Raises:
@@ -64,7 +56,7 @@ def read_settings(arguments: Iterable[str], group: str = "worker") -> dict[str, 
 
         name = key.strip().lower().replace(".", "_")
         if name.startswith("_"):
-            name = f"{group}{name}"
+            name = f"worker{name}"
         found[name] = _value(key, value)
     return found
 

@@ -86,7 +86,7 @@ class CrashInjector:
         self._killed = False
 
     def add_rule(
-        self, point: Point, task: str | None, times: int, calling: str | None, after: int = 0, step: str | None = None
+        self, point: Point, task: str | None, times: int, calling: str | None, after: int, step: str | None
     ) -> None:
         """Request `times` crashes at `point`, after `after` runs have passed it.
 

@@ -67,7 +67,7 @@ def _best() -> str:
     return "python"
 
 
-def namespace(app: Celeriac, with_tasks: bool = True) -> dict[str, Any]:
+def namespace(app: Celeriac, *, with_tasks: bool) -> dict[str, Any]:
     """Build the shell's namespace. If tasks share a short name, the first by full name gets it."""
     names: dict[str, Any] = {}
     if with_tasks:

@@ -33,8 +33,7 @@ class BannerFacts(Struct, frozen=True):
     app: str
     broker: str
     """The broker URL. The banner masks its password."""
-    durability: Durability | None
-    """The broker's durability level, or None if unknown."""
+    durability: Durability
     backend: str | None
     """The result backend URL: None if results are disabled, the broker URL if they are stored in the broker."""
     tasks: Sequence[str]
@@ -76,7 +75,7 @@ def _rows(config: WorkerConfig, facts: BannerFacts) -> Iterable[_Row]:
             "survives kill -9 of a worker; surviving a server crash depends on the server's settings",
             is_remark=True,
         )
-    elif facts.durability is not None:
+    else:
         yield _Row("", DURABILITY_DESCRIPTIONS[facts.durability], is_remark=True)
         if facts.durability == "process":
             yield _Row("", "(broker_durability='power' prevents that)", is_remark=True)
