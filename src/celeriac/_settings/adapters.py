@@ -696,7 +696,7 @@ def _row_settings(conf: Settings, row: Adapter) -> dict[str, Any]:
 
 
 def _broker_options(conf: Settings, address: BrokerAddress, row: Adapter) -> dict[str, Any]:
-    derived = _BROKER_OPTIONS[row.name](conf) if row.name in _BROKER_OPTIONS else {}
+    derived = _amqp_options(conf) if row.name == "amqp" else {}
     options = {**_options(conf), **_broker_tls(address), **derived, **_row_settings(conf, row)}
     return {**options, **address.transport_options}
 
@@ -750,7 +750,6 @@ def _amqp_options(conf: Settings) -> dict[str, Any]:
     }
 
 
-_BROKER_OPTIONS: Mapping[str, Callable[[Settings], dict[str, Any]]] = {"amqp": _amqp_options}
 _BACKEND_OPTIONS: Mapping[str, Callable[[Settings], dict[str, Any]]] = {
     "amqp-results": _rpc_options,
     "redis": _redis_backend_options,

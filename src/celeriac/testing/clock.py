@@ -47,7 +47,8 @@ class SandboxClock:
 
         The code under test computes these datetimes from the real clock, so only their offset from now is preserved.
         """
-        moved = {name: self._placed(options[name]) for name in ("eta", "expires") if _is_datetime(options.get(name))}
+        names = [name for name in ("eta", "expires") if isinstance(options.get(name), datetime)]
+        moved = {name: self._placed(options[name]) for name in names}
         return {**options, **moved} if moved else options
 
     def _placed(self, moment: datetime) -> datetime:
@@ -57,7 +58,3 @@ class SandboxClock:
             ahead_s = _RESOLUTION_S * math.ceil(left_s / _RESOLUTION_S)
         placed = datetime.fromtimestamp(self.wall() + ahead_s, timezone.utc)
         return placed if moment.tzinfo else placed.replace(tzinfo=None)
-
-
-def _is_datetime(value: Any) -> bool:
-    return isinstance(value, datetime)

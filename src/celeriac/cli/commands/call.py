@@ -133,16 +133,16 @@ def _send(
             tasks = app._celeriac.load_tasks()
         if name in tasks:
             return _call_known(tasks[name], args, kwargs, options)
-        _warn_unknown_task(invocation, name, list(tasks))
-    result: AsyncResult[Any] = app.send_task(name, tuple(args), kwargs, **options)
-    return result
+        text = f"This app has no task {name!r}. Sending it anyway; it will wait for a worker that has it."
+        notice(invocation, text + suggest_task(name, list(tasks)))
+    return app.send_task(name, tuple(args), kwargs, **options)
 
 
 def _call_known(
     task: Task[Any, Any], args: list[Any], kwargs: dict[str, Any], options: dict[str, Any]
 ) -> AsyncResult[Any]:
     try:
-        result: AsyncResult[Any] = task.apply_async(tuple(args), kwargs, **options)
+        return task.apply_async(tuple(args), kwargs, **options)
     except TypeError as exc:
         raise CommandError(
             f"{task.name} does not accept these arguments: {exc}",
@@ -151,9 +151,3 @@ def _call_known(
         ) from exc
     except ValueError as exc:
         raise CommandError(f"{task.name} does not accept this call: {exc}", "Change its options.", EXIT_USAGE) from exc
-    return result
-
-
-def _warn_unknown_task(invocation: Invocation, name: str, known: list[str]) -> None:
-    text = f"This app has no task {name!r}. Sending it anyway; it will wait for a worker that has it."
-    notice(invocation, text + suggest_task(name, known))

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -131,19 +130,14 @@ def _run_file(path: Path) -> Any:
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
-    with _parent_in_path(path):
-        spec.loader.exec_module(module)
-    return module
 
-
-@contextmanager
-def _parent_in_path(path: Path) -> Iterator[None]:
     folder = str(path.resolve().parent)
     sys.path.append(folder)
     try:
-        yield
+        spec.loader.exec_module(module)
     finally:
         sys.path.remove(folder)
+    return module
 
 
 def _show(answer: SettingsReview, source: str) -> None:

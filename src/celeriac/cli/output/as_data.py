@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 from celeriac._core.model.times.iso import moment_at
 
 if TYPE_CHECKING:
-    from celeriac.operations import DeadTask, FailureGroup, QueueCounts, QueueKey, QueueStats, WaitingTask
+    from celeriac.operations import DeadTask, FailureGroup, QueueKey, QueueStats, WaitingTask
 
 
 def dump(value: Any, *, indent: int | None = 2) -> str:
@@ -19,8 +19,11 @@ def dump(value: Any, *, indent: int | None = 2) -> str:
     return json.dumps(plain, ensure_ascii=False, indent=indent)
 
 
-def depth_to_dict(depth: QueueCounts) -> dict[str, Any]:
-    """Return the message counts of a queue as a dict."""
+def queue_to_dict(stats: QueueStats) -> dict[str, Any]:
+    """Return the counts, the age and the rates of a queue as a dict."""
+    depth = stats.depth
+    figures = {name: getattr(stats, name) for name in stats.__struct_fields__ if name != "depth"}
+    rounded = {name: round(value, 3) if isinstance(value, float) else value for name, value in figures.items()}
     return {
         "queue": depth.queue,
         "ready": depth.ready,
@@ -31,14 +34,9 @@ def depth_to_dict(depth: QueueCounts) -> dict[str, Any]:
         "parked": depth.parked,
         "failed": depth.failed,
         "paused": depth.paused,
+        "is_estimate": depth.is_estimate,
+        **rounded,
     }
-
-
-def queue_to_dict(stats: QueueStats) -> dict[str, Any]:
-    """Return the counts, the age and the rates of a queue as a dict."""
-    figures = {name: getattr(stats, name) for name in stats.__struct_fields__ if name != "depth"}
-    rounded = {name: round(value, 3) if isinstance(value, float) else value for name, value in figures.items()}
-    return {**depth_to_dict(stats.depth), "is_estimate": stats.depth.is_estimate, **rounded}
 
 
 def message_to_dict(one: WaitingTask) -> dict[str, Any]:

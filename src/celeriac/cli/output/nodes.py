@@ -55,7 +55,8 @@ def _pools(node: Mapping[str, Any]) -> str:
 
 def show_tasks(display: Display, tasks: Iterable[Mapping[str, Any]], running: bool) -> None:
     """Print one row per task, with its age and process id if `running`."""
-    rows = table(("node", False), ("id", False), ("task", False), ("queue", False), *_running_columns(running))
+    running_columns = (("age", True), ("pid", True)) if running else ()
+    rows = table(("node", False), ("id", False), ("task", False), ("queue", False), *running_columns)
     for task in tasks:
         started_at = task.get("time_start")
         age = [
@@ -66,10 +67,6 @@ def show_tasks(display: Display, tasks: Iterable[Mapping[str, Any]], running: bo
         cells = [Text(str(task["hostname"])), Text(str(task["id"]), no_wrap=True), _call(task), Text(shorten(queue))]
         rows.add_row(*cells, *(age if running else ()))
     display.console.print(rows)
-
-
-def _running_columns(running: bool) -> tuple[tuple[str, bool], ...]:
-    return (("age", True), ("pid", True)) if running else ()
 
 
 def show_scheduled(display: Display, entries: Iterable[Mapping[str, Any]]) -> None:

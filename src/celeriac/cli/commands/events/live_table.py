@@ -38,7 +38,8 @@ def live(invocation: Invocation, state: State, freq_s: float, keys: KeyCommands)
             return Group(*lines[:2], *lines[2:][-max(1, console.height - 4) :], Text(), footer)
 
         tasks = _tasks(state, rows_max, keys.selected)
-        return Group(_workers(state), Text(), tasks, Text(_sum(state), style="dim"), footer)
+        totals = f"\n{state.event_count:,} events, {state.task_count:,} tasks. Press Ctrl-C to exit."
+        return Group(_workers(state), Text(), tasks, Text(totals, style="dim"), footer)
 
     def on_key(key: str) -> None:
         keys.press(key)
@@ -52,10 +53,6 @@ def live(invocation: Invocation, state: State, freq_s: float, keys: KeyCommands)
 def _printable(text: str) -> str:
     """Escape control characters other than line breaks, so that task data cannot command the terminal."""
     return "".join(char if char.isprintable() or char == "\n" else ascii(char)[1:-1] for char in text)
-
-
-def _sum(state: State) -> str:
-    return f"\n{state.event_count:,} events, {state.task_count:,} tasks. Press Ctrl-C to exit."
 
 
 def _workers(state: State) -> Table:
