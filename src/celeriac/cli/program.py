@@ -342,10 +342,7 @@ def run(
         return EXIT_INTERRUPTED if isinstance(exc.__cause__, KeyboardInterrupt) else EXIT_FAILED
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
-    except click.ClickException as exc:
-        exc.show()
-        return exc.exit_code
-    except CommandError as exc:
+    except (click.ClickException, CommandError) as exc:
         exc.show()
         return exc.exit_code
     except CeleriacError as exc:

@@ -199,22 +199,24 @@ class Sandbox:
         self._transactions = self._make_transactions()
         self._uncommitted = None
 
-        def make_broker(*_args: object, **_kwargs: object) -> SandboxBroker:
-            return SandboxBroker(self._url, self._hooks, app.conf["task_default_priority"])
-
         def make_backend(*_args: object) -> SandboxBackend:
             return SandboxBackend(self._url, self)
 
         self._results = SandboxResultConsumer(make_backend, self.clock, self)
-        producer = SandboxProducer(make_broker, lambda: self._transactions)
+        producer = SandboxProducer(self._make_broker, lambda: self._transactions)
         producer.keep_back = self._keep_back_in
         connections: dict[str, Any] = {
-            "operations": Operations(app, make_broker),
+            "operations": Operations(app, self._make_broker),
             "state_store": StateConnection(make_backend, self.app.conf),
             "result_consumer": self._results,
             "producer": producer,
         }
-        others = {"times": self.clock, "make_broker": make_broker, "make_state_store": make_backend, "_schedules": None}
+        others = {
+            "times": self.clock,
+            "make_broker": self._make_broker,
+            "make_state_store": make_backend,
+            "_schedules": None,
+        }
 
         with ExitStack() as undo:
             undo.enter_context(use_as_current(app))
@@ -736,9 +738,13 @@ class Sandbox:
         at = self._worker_node().next_at()
         return None if at is None else max(at, self.clock.monotonic() + _SOON_S)
 
+    def _make_broker(self, *_args: object, **_kwargs: object) -> SandboxBroker:
+        """Return a new broker on the sandbox's store, whichever broker the arguments ask for."""
+        return SandboxBroker(self._url, self._hooks, self.app.conf["task_default_priority"])
+
     def _worker_broker(self) -> SandboxBroker:
         if self._broker is None:
-            self._broker = SandboxBroker(self._url, self._hooks, self.app.conf["task_default_priority"])
+            self._broker = self._make_broker()
             self._broker.open()
         return self._broker
 

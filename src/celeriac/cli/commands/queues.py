@@ -410,11 +410,18 @@ def run_now(
     return run_bulk(action, BulkWords("Run", "Made ready", "delayed task"), bulk, must_confirm=not ids)
 
 
+_pause_options = stacked(
+    click.argument("names", nargs=-1, metavar="[QUEUE]..."),
+    _KEY,
+    click.option(
+        "--task", "tasks", multiple=True, metavar="NAME", help="Only this task, in all queues. May be repeated."
+    ),
+    json_option,
+)
+
+
 @queues.command(cls=CliCommand)
-@click.argument("names", nargs=-1, metavar="[QUEUE]...")
-@_KEY
-@click.option("--task", "tasks", multiple=True, metavar="NAME", help="Only this task, in all queues. May be repeated.")
-@json_option
+@_pause_options
 @click.pass_obj
 def pause(
     invocation: Invocation, /, names: Sequence[str], key: str | None, tasks: Sequence[str], wants_json: bool
@@ -450,10 +457,7 @@ def pause(
 
 
 @queues.command(cls=CliCommand)
-@click.argument("names", nargs=-1, metavar="[QUEUE]...")
-@_KEY
-@click.option("--task", "tasks", multiple=True, metavar="NAME", help="Only this task, in all queues. May be repeated.")
-@json_option
+@_pause_options
 @click.pass_obj
 def resume(
     invocation: Invocation, /, names: Sequence[str], key: str | None, tasks: Sequence[str], wants_json: bool

@@ -46,8 +46,8 @@ def message_to_dict(one: WaitingTask) -> dict[str, Any]:
         "task": one.message.task,
         "arguments": one.message.arguments,
         "state": "running" if one.state == "claimed" else one.state,
-        "sent": _format_time(one.sent_at),
-        "due": _format_time(one.due_at),
+        "sent": format_time(one.sent_at),
+        "due": format_time(one.due_at),
         "priority": one.message.priority,
         "attempt": one.attempt,
         "crashes": one.crashes,
@@ -69,8 +69,8 @@ def failure_group_to_dict(group: FailureGroup) -> dict[str, Any]:
         "line": group.error.line,
         "called_task": None if group.error.origin is None else group.error.origin.task,
         "count": group.count,
-        "first": _format_time(group.first_at),
-        "last": _format_time(group.last_at),
+        "first": format_time(group.first_at),
+        "last": format_time(group.last_at),
         "example": {"id": group.example_id, "text": group.error.text, "worker": group.error.worker},
         "failed": group.failed,
         "parked": group.parked,
@@ -86,7 +86,7 @@ def dead_letter_to_dict(dead_letter: DeadTask) -> dict[str, Any]:
         "arguments": dead_letter.message.arguments,
         "queue": dead_letter.message.queue,
         "reason": dead_letter.reason,
-        "buried": _format_time(dead_letter.buried_at),
+        "buried": format_time(dead_letter.buried_at),
         "crashes": dead_letter.crashes,
         "parked": dead_letter.parked,
         "failed": dead_letter.failed,
@@ -94,5 +94,6 @@ def dead_letter_to_dict(dead_letter: DeadTask) -> dict[str, Any]:
     }
 
 
-def _format_time(at: float | None) -> str | None:
+def format_time(at: float | None) -> str | None:
+    """Return a POSIX time as local ISO 8601 text, such as ``2030-01-31T09:00:00+01:00``."""
     return None if at is None else moment_at(at, None).isoformat(timespec="seconds")

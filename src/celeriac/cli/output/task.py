@@ -26,9 +26,8 @@ from msgspec.structs import asdict
 from celeriac._core.logs.format import on_one_line
 from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.states import PENDING, READY_STATES
-from celeriac._core.model.times.iso import moment_at
 from celeriac.cli.invocation import suggest_command
-from celeriac.cli.output import as_data
+from celeriac.cli.output.as_data import dump, format_time
 from celeriac.cli.output.outcome import format_progress
 from celeriac.cli.output.tables import format_duration
 from celeriac.cli.output.text import counted
@@ -60,7 +59,7 @@ _MARK_WORDS = {"retry": "Retried", "crash": "Crashed", "failure": "Failed"}
 def show_task(operations: Operations, timeline: Timeline, *, wants_json: bool, wants_traceback: bool = False) -> None:
     """Print all that is known about a task, and on standard error the commands that may follow."""
     if wants_json:
-        click.echo(as_data.dump(task_to_dict(timeline)))
+        click.echo(dump(task_to_dict(timeline)))
         return
 
     task = timeline.task
@@ -196,11 +195,11 @@ def task_lines(timeline: Timeline, arguments: str, now: float) -> Iterator[str]:
         ("Progress", task.progress and format_progress(task.progress)),
         ("Queue", task.queue),
         ("Arguments", arguments),
-        ("Sent", _date_time(task.sent_at)),
+        ("Sent", format_time(task.sent_at)),
         # A task that has replaced another takes over its id, and so would seem to have been sent by itself.
         ("Sent by", task.parent_id != task.id and task.parent_id),
-        ("Started", _date_time(timeline.started_at)),
-        ("Ended", _date_time(timeline.ended_at)),
+        ("Started", format_time(timeline.started_at)),
+        ("Ended", format_time(timeline.ended_at)),
         ("Duration", _duration_between(timeline.started_at, timeline.ended_at or now)),
         ("Result", result and result.text),
     )
@@ -243,7 +242,7 @@ def error_lines(timeline: Timeline) -> Iterator[str]:
             ("Failed step", steps),
             ("Failed task", call),
             ("Failed too", others),
-            ("Failed at", _date_time(failure.at)),
+            ("Failed at", format_time(failure.at)),
             ("Error", error),
         )
     else:
@@ -252,7 +251,7 @@ def error_lines(timeline: Timeline) -> Iterator[str]:
             ("Retrying", call),
             ("Now at", _attempt_of(failure)),
             ("Retried too", others),
-            ("Raised at", _date_time(failure.at)),
+            ("Raised at", format_time(failure.at)),
             ("Last error", error),
         )
     yield from _frame_lines(failure.frames)
@@ -287,7 +286,7 @@ class _RowPrinter:
                 yield f"{_DETAIL_INDENT}and {hidden_count:,} more"
 
     def _row_lines(self, row: TimelineRow, indent: str) -> Iterator[str]:
-        start = _date_time(row.started_at or row.ended_at) or ""
+        start = format_time(row.started_at or row.ended_at) or ""
         is_over = row.ended_at is not None or row.state in READY_STATES
         duration = _duration_between(row.started_at, row.ended_at if is_over else self._now)
         yield f"  {start:25}  {duration:>9}  {state_word(row.state):11} {indent}{_title_of(row)}"
@@ -308,7 +307,7 @@ class _RowPrinter:
             yield f"Error: {on_one_line(row.error)}"
 
         for mark in row.marks:
-            yield f"{_MARK_WORDS[mark.kind]} at {_date_time(mark.at)}: {on_one_line(mark.text)}"
+            yield f"{_MARK_WORDS[mark.kind]} at {format_time(mark.at)}: {on_one_line(mark.text)}"
 
         for number in row.attempts:
             if number not in self._printed_runs:
@@ -336,7 +335,7 @@ def _title_of(row: TimelineRow) -> str:
     else:
         title = f"{row.kind} {row.name}"
 
-    until = "" if row.until_at is None else f"until {_date_time(row.until_at)}"
+    until = "" if row.until_at is None else f"until {format_time(row.until_at)}"
     remarks = ", ".join(filter(None, (row.summary, until)))
     return on_one_line(f"{title}: {remarks}" if remarks else title)
 
@@ -370,8 +369,8 @@ def _duration_between(started_at: float | None, ended_at: float | None) -> str:
 def running_lines(run: CurrentRun, sent_at: float | None = None, lines_max: int | None = None) -> Iterator[str]:
     """Yield the start, the process and the last log lines of the run that a task is in."""
     yield from _facts(
-        ("Sent", _date_time(sent_at)),
-        ("Started", _date_time(run.task.started_at)),
+        ("Sent", format_time(sent_at)),
+        ("Started", format_time(run.task.started_at)),
         ("Running for", run.running_s is not None and format_duration(run.running_s)),
         ("Worker", _process(run.task.worker, run.task.pid)),
     )
@@ -415,7 +414,3 @@ def _indented(text: str) -> str:
 
 def _process(worker: str, pid: int | None) -> str:
     return worker if pid is None else f"{worker}, process {pid}"
-
-
-def _date_time(at: float | None) -> str | None:
-    return None if at is None else moment_at(at, None).isoformat(timespec="seconds")

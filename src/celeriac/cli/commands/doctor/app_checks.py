@@ -341,5 +341,9 @@ def _find_queues(
 
 def location_of_task(task: Task[Any, Any]) -> Location | None:
     """Return where a task's function is defined, if that is in a file."""
-    code = getattr(inspect.unwrap(task.run), "__code__", None)
+    return location_of_code(getattr(inspect.unwrap(task.run), "__code__", None))
+
+
+def location_of_code(code: Any) -> Location | None:
+    """Return where a code object begins, if there is one and it comes from a file."""
     return Location(code.co_filename, code.co_firstlineno) if code and Path(code.co_filename).exists() else None

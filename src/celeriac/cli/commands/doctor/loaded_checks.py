@@ -6,7 +6,6 @@ import importlib
 import logging
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
-from pathlib import Path
 from typing import Any
 
 from celeriac._core.model.errors import CeleriacError
@@ -14,8 +13,8 @@ from celeriac._core.wire.serialization.serializers import BY_CONTENT_TYPE, SERIA
 from celeriac._settings.adapters import backend_url, result_formats
 from celeriac._settings.serializers import accepted_content, app_serializer
 from celeriac.app.base import Celeriac
-from celeriac.cli.commands.doctor.app_checks import location_of_task
-from celeriac.cli.commands.doctor.source_checks import Finding, Location, Source
+from celeriac.cli.commands.doctor.app_checks import location_of_code, location_of_task
+from celeriac.cli.commands.doctor.source_checks import Finding, Source
 
 # A sample message body and a sample result, with which the serializers are tested.
 _BODY = ([1, "ä"], {"key": [None, 1.5]}, {"callbacks": None, "errbacks": None, "chain": None, "chord": None})
@@ -38,15 +37,11 @@ def check_loaded(app: Celeriac, tasks: Mapping[str, Any], source: Source, has_sh
     yield from _check_loggers(has_shim)
 
 
-def _location_of_code(code: Any) -> Location | None:
-    return Location(code.co_filename, code.co_firstlineno) if code and Path(code.co_filename).exists() else None
-
-
 def _check_overrides(app: Celeriac) -> Iterator[Finding]:
     """Report the methods of Celery that the project has overridden or replaced, but that Celeriac does not call."""
     check = importlib.import_module("celery._overrides.check")
     for one in check.find_overrides(app, [app.conf["worker_pool"], app.conf["worker_autoscaler"]]):
-        location = _location_of_code(one.code)
+        location = location_of_code(one.code)
         if one.is_allowed(app):
             yield Finding("warning", "override", str(one), location)
         else:
@@ -109,7 +104,7 @@ def _check_kombu_registry(has_shim: bool) -> Iterator[Finding]:
         if name in _KOMBU_NAMES and (is_kombus or not is_last):
             continue
 
-        location = None if is_kombus else _location_of_code(getattr(decoder, "__code__", None))
+        location = None if is_kombus else location_of_code(getattr(decoder, "__code__", None))
         # `reader` is the serializer with which Celeriac decodes this content type. If it is not a built-in one, the
         # program has registered it with Celeriac too, either directly or through the compatibility package.
         reader = BY_CONTENT_TYPE.get(content_type)
