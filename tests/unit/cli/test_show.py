@@ -14,12 +14,15 @@ from celeriac.cli.output.fitting import UncroppedConsole
 from celeriac.cli.output.nodes import show_tasks
 from celeriac.cli.output.outcome import ResultSnapshot, as_json
 from celeriac.cli.output.tables import Display, show_depths
+from celeriac.operations import QueueStats
 
 
 def test_a_queue_with_a_very_long_name_takes_one_line():
     out = io.StringIO()
     names = ("mail", "x" * 60, "y" * 10_000)
-    show_depths(Display(Console(file=out, width=160), 0.0), [QueueCounts(name, ready=1) for name in names])
+    unknown = dict.fromkeys(QueueStats.__struct_fields__[1:])
+    queues = [QueueStats(QueueCounts(name, ready=1), **unknown) for name in names]
+    show_depths(Display(Console(file=out, width=160), 0.0), queues)
     lines = out.getvalue().splitlines()
     assert len(lines) == 1 + len(names)
     assert "x" * 60 in lines[2]

@@ -105,7 +105,7 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float
 
     from celeriac.cli.output.tables import make_display, show_depths
 
-    show_depths(make_display(invocation), [each.depth for each in stats], stats)
+    show_depths(make_display(invocation), stats)
     _print_hints(invocation, [each.depth for each in stats])
     return 0
 

@@ -16,7 +16,7 @@ from celeriac._core.model.stores.requirements import Resource
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
 from celeriac.cli.output.text import counted, in_clauses, one_line, without_controls
-from celeriac.operations import DeadTask, FailureGroup, QueueCounts, QueueKey, QueueStats, TaskMessage, WaitingTask
+from celeriac.operations import DeadTask, FailureGroup, QueueKey, QueueStats, TaskMessage, WaitingTask
 from celeriac.operations.state_words import SCHEDULED, state_word
 from celeriac.operations.waiting.queues import state_of_waiting
 
@@ -60,13 +60,10 @@ def count(number: int, style: str = "") -> Text:
     return Text(f"{number:,}", style=style) if number else Text("-", style="dim")
 
 
-def show_depths(display: Display, depths: Sequence[QueueCounts], stats: Sequence[QueueStats] = ()) -> None:
-    """Print the message counts of each queue, one row per queue. A ``~`` marks an estimated count.
-
-    `stats` is either empty, or has one entry for each of `depths` in the same order. It adds the age and the rates.
-    """
-    has_parked = any(depth.parked for depth in depths)  # rare, and the table should fit 80 columns
-    has_blocked = any(depth.blocked for depth in depths)
+def show_depths(display: Display, queues: Sequence[QueueStats]) -> None:
+    """Print the message counts, the age and the rates of each queue, one row per queue. A ``~`` marks an estimate."""
+    has_parked = any(stats.depth.parked for stats in queues)  # rare, and the table should fit 80 columns
+    has_blocked = any(stats.depth.blocked for stats in queues)
     rows = table(
         ("queue", False),
         ("ready", True),
@@ -76,11 +73,12 @@ def show_depths(display: Display, depths: Sequence[QueueCounts], stats: Sequence
         ("failed", True),
         ("dead", True),
         *([("parked", True)] if has_parked else ()),
-        *((title, True) for title in ("oldest", "in/s", "out/s", "empty") if stats),
+        *((title, True) for title in ("oldest", "in/s", "out/s", "empty")),
         ("", False),
     )
 
-    for index, depth in enumerate(depths):
+    for stats in queues:
+        depth = stats.depth
         rows.add_row(
             Text(shorten(depth.queue)),
             Text("~" * depth.is_estimate) + count(depth.ready),
@@ -90,7 +88,7 @@ def show_depths(display: Display, depths: Sequence[QueueCounts], stats: Sequence
             count(depth.failed, "red"),
             count(depth.dead, "red"),
             *([count(depth.parked, "yellow")] if has_parked else ()),
-            *(_figures(stats[index]) if stats else ()),
+            *_figures(stats),
             Text("paused", style="yellow") if depth.paused else "",
         )
     display.console.print(rows)
