@@ -1,6 +1,8 @@
 """Whether an app that uses the default SQLite file was meant to use another broker.
 
-Tasks in that file are read only by a worker that is started in the same directory, so a slip would lose them in silence.
+An app without a `broker_url` normally uses that file, the *default store*. Tasks in it are read only by a worker that is
+started in the same directory, so a mistake such as a misspelled setting would lose them in silence. A *doubt* is a reason
+to suspect this. Before the producer opens its broker, a doubt causes a warning, or an error if the mistake is certain.
 """
 
 from __future__ import annotations

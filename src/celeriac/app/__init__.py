@@ -6,9 +6,9 @@ to configure or start one (`worker.py`).
 Read `base.py` first, which has `Celeriac`, and then `task.py`, which has `Task`. `control.py` and `events.py` have
 `app.control` and `app.events`, and `django.py` sets up Django and manages its database connections.
 
-Users subclass `Celeriac` and `Task`, and their own attributes must not collide with those of the implementation.
-Whatever only Celeriac itself uses is therefore in one attribute, `_celeriac`, whose classes are in `internals.py` and
-`task_internals.py`.
+Users subclass `Celeriac` and `Task`, and add attributes with names of their own, such as `models` or `_policy`. Any name
+of the implementation, even one with an underscore, could collide with those. Whatever only Celeriac itself uses is
+therefore in one attribute, `_celeriac`, whose classes are in `internals.py` and `task_internals.py`.
 
 An option is *guessed* if Celeriac does not have it but people try it, usually because another task queue has it, such
 as ``retry=5``. It causes a warning that names the right option.

@@ -559,7 +559,7 @@ class Celeriac(MissingAttributeHints):
 
     @property
     def loader(self) -> AppLoader:
-        """Celery's way to call `load_tasks`: ``app.loader.import_default_modules()``."""
+        """Celery's way to import the task modules: ``app.loader.import_default_modules()``."""
         return AppLoader(self._celeriac.load_tasks)
 
     # Periodic tasks

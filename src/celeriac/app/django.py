@@ -33,14 +33,15 @@ from celeriac.app import django_checks  # noqa: F401 - it registers itself  # py
 log = logging.getLogger("celeriac.worker")
 
 _TASK_SIGNALS = (
-    *(
-        signals.task_success,
-        signals.task_failure,
-        signals.task_retry,
-        signals.task_internal_error,
-        signals.task_postrun,
-    ),
-    *(signals.task_received, signals.task_revoked, signals.task_unknown, signals.task_rejected),
+    signals.task_success,
+    signals.task_failure,
+    signals.task_retry,
+    signals.task_internal_error,
+    signals.task_postrun,
+    signals.task_received,
+    signals.task_revoked,
+    signals.task_unknown,
+    signals.task_rejected,
 )
 """The signals about tasks, except `task_prerun`, before which connections are always tested."""
 

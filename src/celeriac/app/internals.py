@@ -1,9 +1,5 @@
 """The private state and methods of an app, which the rest of Celeriac reaches as `app._celeriac`.
 
-Applications subclass `Celeriac` and add attributes with names of their own. So that none of them collides with a name
-that Celeriac needs, the app keeps everything but its public API in an `AppInternals`. Tasks do the same; see
-`celeriac.app.task_internals`.
-
 Every call that is sent and every result that is read passes through this object, because it owns the app's three
 connections in this process. Each of them is opened on first use:
 
@@ -13,10 +9,6 @@ connections in this process. Each of them is opened on first use:
 
 The object also builds what depends on the settings, such as the router, new brokers and backends, and the configuration
 of a worker, and it imports and registers the app's tasks.
-
-An app without a `broker_url` normally uses a SQLite file, the *default store*. That is often a mistake, for example
-after a misspelled setting, and tasks would then go to a file that no worker reads. A *doubt* is a reason to suspect
-this. Before the producer opens its broker, a doubt causes a warning, or an error if the mistake is certain.
 """
 
 from __future__ import annotations
@@ -100,9 +92,6 @@ if TYPE_CHECKING:
 class AppInternals:
     """The connections, private state and private methods of one app.
 
-    Each `Celeriac` creates one as its attribute `_celeriac`. Tasks, results, workflows and workers use it to reach the
-    app's stores.
-
     Args:
         app: The app.
         is_broker_none: Whether it was created with ``broker=None``.
@@ -139,7 +128,7 @@ class AppInternals:
         self.times: AppClock = CallerClock()
         """The clock that timestamps and schedules this app's calls."""
         self.producer = MessageProducer(
-            self._make_open_broker, lambda: self.app.conf.derived(implicit_transactions), self._make_other_producer
+            self._make_own_broker, lambda: self.app.conf.derived(implicit_transactions), self._make_other_producer
         )
         self.result_consumer = ResultConsumer(self.make_backend, on_stall=partial(warn_if_stuck, self.app))
         self.state_store = StateConnection(self.make_state_store, app.conf)
@@ -396,8 +385,8 @@ class AppInternals:
         """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
         return self.operations.queues.needs_worker(views)
 
-    def _make_open_broker(self) -> Broker:
-        """Return the broker that the app's producer is going to open. Despite the name, it is not open yet."""
+    def _make_own_broker(self) -> Broker:
+        """Return a new, unopened broker for the app's producer."""
         self._check_default_store()
         self._set_send_hooks(self.producer)
         return make_broker(self.app.conf, for_writing=True)

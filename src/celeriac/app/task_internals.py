@@ -1,10 +1,6 @@
 """The private state and methods of a task, which the rest of Celeriac reaches as `task._celeriac`.
 
-Applications subclass `Task` and add attributes with names of their own, such as `models` or `_policy`. Any name that
-Celeriac used on `Task`, even one with an underscore, could collide with those. `Task` therefore has only its documented
-names, and keeps everything else in a `TaskInternals`.
-
-That object takes part in three stages of a task's life:
+That object, a `TaskInternals`, takes part in three stages of a task's life:
 
 - When the app registers the task, `bind` checks its options and inspects its body.
 - When a call is sent, `resolved` supplies the task's options merged with the settings (`ResolvedOptions`).
