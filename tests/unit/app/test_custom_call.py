@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import types
 import warnings
 from contextlib import closing
@@ -12,6 +13,7 @@ import pytest
 from celeriac import Celeriac, Task
 from celeriac.app.call_methods import has_bridge
 from celeriac.exceptions import ImproperlyConfigured
+from celeriac.result import AsyncResult
 
 
 class Plain(Task):
@@ -116,3 +118,63 @@ def test_a_call_gets_the_coroutine_of_another_task(app):
                 return type(coroutine).__name__, self.run()
 
     assert list(app.task(base=UsesOther, shared=False)(answer).apply().get()) == ["coroutine", 42]
+
+
+def test_outside_the_call_of_a_wrapper_run_returns_the_coroutine(app):
+    kinds = []
+
+    def note_what_run_returns(task):
+        with closing(task.run()) as coroutine:
+            kinds.append(type(coroutine))
+
+    class WithHook(Plain):
+        def on_success(self, *_):
+            note_what_run_returns(self)  # in the run, but after its `__call__`
+
+    task = app.task(base=WithHook, shared=False)(answer)
+    assert task.apply().get() == 42
+    note_what_run_returns(task)  # outside any run
+    assert kinds == [types.CoroutineType] * 2
+
+
+def test_the_body_under_a_wrapper_can_await_its_own_run(app):
+    @app.task(base=Plain, bind=True, shared=False)
+    async def factorial(self, number):
+        return number * await self.run(number - 1) if number else 1
+
+    assert factorial.apply([4]).get() == 24
+
+
+def test_a_call_that_only_uses_a_name_of_bridges_is_one(app):
+    class UsesLoop(Task):
+        def __call__(self):
+            return self.request.loop.run_until_complete(self.run())
+
+    assert has_bridge(app.task(base=UsesLoop, shared=False)(answer))
+
+
+def test_a_coroutine_function_of_celeriac_does_not_make_a_call_a_bridge(app):
+    class OffersWaiting(Task):
+        def __call__(self):
+            return self.run(wait_for=AsyncResult.aget)
+
+    assert not has_bridge(app.task(base=OffersWaiting, shared=False)(answer))
+
+
+def test_asyncio_run_makes_a_bridge_whichever_names_its_own_code_uses(app, monkeypatch):
+    class Runs(Task):
+        def __call__(self):
+            return asyncio.run(self.run())
+
+    # Its code has one of these names in every version of Python so far, which would hide the loss of this rule.
+    monkeypatch.setattr("celeriac.app.call_methods._BRIDGE_NAMES", re.compile("no such name"))
+    assert has_bridge(app.task(base=Runs, shared=False)(answer))
+
+
+def test_a_call_that_returns_the_coroutine_of_the_body_fails_the_task(app):
+    class Bypasses(Task):
+        def __call__(self):
+            return type(self).run()
+
+    with pytest.raises(ImproperlyConfigured, match="before the body had started"):
+        app.task(base=Bypasses, shared=False)(answer).apply().get()
