@@ -420,3 +420,9 @@ def test_where_the_fair_lane_of_a_served_task_comes_from(app, lane, headers, acc
     policy = app.task(name="post", fair_by="account", shared=False)(echo)._celeriac.policy
     fields = RequestFields(id="1", task="post", queue="celery", args=(account,), lane=lane, headers=headers)
     assert as_served(policy, fields).fair_lane == ANN
+
+
+def test_a_retry_without_a_key_of_its_own_stays_in_its_lane(app):
+    policy = app.task(name="post", shared=False)(echo)._celeriac.policy
+    lane = limit_lane("post", "")
+    assert with_retry_lane(policy, Call(id="1", task="post", queue="celery"), lane).lane == lane
