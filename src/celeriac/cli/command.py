@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import wraps
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import click
 from msgspec import Struct
@@ -25,10 +25,8 @@ from celeriac._core.model.errors import CeleriacError
 from celeriac._settings.pools import UnknownPool
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, import_app, notice
-from celeriac.cli.typed_options import Callback
+from celeriac.cli.typed_options import Callback, Decorator
 from celeriac.cli.user_options import load_options, loaded_options, take_values
-
-_Command = TypeVar("_Command", bound=Callable[..., Any])
 
 DID_YOU_MEAN_CUTOFF = 0.6
 """Minimum similarity for suggesting a name (1 means identical)."""
@@ -56,10 +54,9 @@ class DeferredRun(Struct, frozen=True):
     run: Callable[[], int]
 
 
-def _names_app(ctx: click.Context) -> bool:
-    """Return whether an app was named with ``-A`` or handed in by the calling program."""
-    invocation = ctx.obj
-    return isinstance(invocation, Invocation) and bool(invocation.app_path or invocation.app is not None)
+def names_app(ctx: click.Context) -> bool:
+    """Return whether the global options have been read, and name an app."""
+    return isinstance(ctx.obj, Invocation) and ctx.obj.names_app
 
 
 class GlobalOptionHint(click.Command):
@@ -121,7 +118,7 @@ class GlobalOptionHint(click.Command):
 
     def _load_user_options(self, ctx: click.Context) -> bool:
         """Import the app, if one is named, and return whether that has added options to this command."""
-        return _names_app(ctx) and load_options(ctx, lambda: import_app(ctx.obj))
+        return names_app(ctx) and load_options(ctx, lambda: import_app(ctx.obj))
 
     def _parse(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments without the app. If an option or a pool is unknown, import the app and try again."""
@@ -132,7 +129,7 @@ class GlobalOptionHint(click.Command):
             if not self._load_user_options(ctx):
                 raise
         except click.BadParameter as error:
-            if not isinstance(error.__cause__, UnknownPool) or not _names_app(ctx):
+            if not isinstance(error.__cause__, UnknownPool) or not names_app(ctx):
                 raise
             self._load_user_options(ctx)  # the app may add the pool's name
 
@@ -259,7 +256,17 @@ class CliGroup(CliCommand, click.Group):
         return super().resolve_command(ctx, args)
 
 
-def ignored_option(*names: str, why: str, is_flag: bool = True) -> Callable[[_Command], _Command]:
+json_option = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+
+
+def limit_option(default: int, help: str = "Maximum number; 0 for all.") -> Decorator:  # noqa: A002 - as in click
+    """Return the option ``--limit`` of a command that prints a list."""
+    return click.option(
+        "-n", "--limit", metavar="N", type=click.IntRange(min=0), default=default, show_default=True, help=help
+    )
+
+
+def ignored_option(*names: str, why: str, is_flag: bool = True) -> Decorator:
     """Return a decorator that adds a hidden option of Celery's, which only prints `why` it has no effect."""
 
     def report(ctx: click.Context, _param: click.Parameter, value: object) -> None:

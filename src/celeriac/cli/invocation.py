@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pkgutil
 import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import click
@@ -11,9 +13,12 @@ from msgspec import Struct
 
 from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.errors import CeleriacError
+from celeriac._settings.sources import read_source, resolve
+from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
 from celeriac.cli import commands
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_SOFTWARE, EXIT_USAGE, CommandError
+from celeriac.cli.find_app import AppNotFound, cwd_in_path, find_app, user_traceback
 from celeriac.cli.user_options import apply_user_options
 
 _USEFUL_WITHOUT_STORE = frozenset({"worker", "shell", "migrate", "graph", "report", "upgrade"})
@@ -37,6 +42,11 @@ class Invocation(Struct, frozen=True):
     workdir: str = ""
     """The working directory before the app was imported, which may change it. Empty for an app that was handed in."""
 
+    @property
+    def names_app(self) -> bool:
+        """Whether an app was named with ``-A`` or handed in by the calling program."""
+        return bool(self.app_path) or self.app is not None
+
 
 def load_app(invocation: Invocation) -> Celeriac:
     """Return the app as `import_app` does, after passing it the values of its own command-line options."""
@@ -45,6 +55,13 @@ def load_app(invocation: Invocation) -> Celeriac:
         notice(invocation, "--loader has no effect: use --config, or config_from_object in the app.")
     apply_user_options(app)
     return app
+
+
+@contextmanager
+def using_app(invocation: Invocation) -> Iterator[Celeriac]:
+    """Load the app, and close it after the block. In the block, its task modules are found in the working directory."""
+    with closing(load_app(invocation)) as app, cwd_in_path():
+        yield app
 
 
 def is_app_imported(invocation: Invocation) -> bool:
@@ -70,8 +87,6 @@ def _import_app(invocation: Invocation) -> Celeriac:
     if not invocation.app_path:
         return _default_app(invocation)
 
-    from celeriac.cli.find_app import AppNotFound, find_app
-
     try:
         app = find_app(invocation.app_path)
     except AppNotFound as exc:
@@ -85,9 +100,6 @@ def _import_app(invocation: Invocation) -> Celeriac:
 
 def _read_settings(app: Celeriac, config: str = "") -> None:
     """Load the app's configuration now, so that errors are reported before the command does anything."""
-    from celeriac._settings.sources import read_source, resolve
-    from celeriac.cli.find_app import cwd_in_path, user_traceback
-
     try:
         with cwd_in_path():
             if config:
@@ -108,8 +120,6 @@ def _read_settings(app: Celeriac, config: str = "") -> None:
 
 
 def _default_app(invocation: Invocation) -> Celeriac:
-    from celeriac._state import get_current_app
-
     app: Celeriac = get_current_app()
     # `is_fallback` marks an app that Celeriac has created because the program has none, and sending a task with such an
     # app gives a warning. The notice below takes the place of that warning.
@@ -149,8 +159,6 @@ def _needs_store() -> bool:
 
 def load_tasks(app: Celeriac) -> list[str]:
     """Import the app's task modules and return the names of the user's tasks."""
-    from celeriac.cli.find_app import user_traceback
-
     try:
         registry = app._celeriac.load_tasks()
     except CeleriacError:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 
 import click
@@ -11,7 +10,7 @@ from msgspec.structs import asdict
 from celeriac._core.model.stores.failures import FailureTotals
 from celeriac.cli.admin import open_operations, report_missing_database
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, run_bulk, warn_of_unreadable
-from celeriac.cli.command import CliCommand, CliGroup
+from celeriac.cli.command import CliCommand, CliGroup, json_option
 from celeriac.cli.failure_options import filter_options, selected_failures, selection_options
 from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
 from celeriac.cli.output import as_data
@@ -28,7 +27,6 @@ Examples:
   celeriac -A proj retry --group GROUP
   celeriac -A proj failures delete --error KeyError
 """
-_AS_JSON = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 
 
 def _open(invocation: Invocation) -> Operations:
@@ -40,7 +38,7 @@ def _open(invocation: Invocation) -> Operations:
 
 @click.group(cls=CliGroup, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[COMMAND] ...")
 @filter_options
-@_AS_JSON
+@json_option
 @click.pass_context
 def failures(ctx: click.Context, /, wanted: FailureFilter, wants_json: bool) -> int | None:
     """Show failed tasks and dead letters, grouped by task, exception and raising line."""
@@ -64,7 +62,7 @@ def failures(ctx: click.Context, /, wanted: FailureFilter, wants_json: bool) -> 
 
     from celeriac.cli.output.tables import make_display, show_failure_groups
 
-    show_failure_groups(make_display(invocation, time.time()), summary.groups)
+    show_failure_groups(make_display(invocation), summary.groups)
     if summary.groups:
         total = sum(group.count for group in summary.groups)
         click.echo(f"{counted(total, 'task')} in {counted(len(summary.groups), 'group')}.")
@@ -84,7 +82,7 @@ def failures(ctx: click.Context, /, wanted: FailureFilter, wants_json: bool) -> 
 @filter_options
 @click.option("-n", "--limit", metavar="N", type=click.IntRange(min=0), default=20, help="Maximum number; 0 for all.")
 @click.option("--ids", "wants_ids", is_flag=True, help="Print only the ids, for `retry -`.")
-@_AS_JSON
+@json_option
 @click.pass_obj
 def list_tasks(invocation: Invocation, /, wanted: FailureFilter, limit: int, wants_ids: bool, wants_json: bool) -> int:
     """List the tasks themselves, newest first."""
@@ -104,7 +102,7 @@ def list_tasks(invocation: Invocation, /, wanted: FailureFilter, limit: int, wan
     else:
         from celeriac.cli.output.tables import make_display, show_dead_letters
 
-        show_dead_letters(make_display(invocation, time.time()), page.tasks)
+        show_dead_letters(make_display(invocation), page.tasks)
 
     if page.next_until is not None:
         total = _known_total(operations, wanted)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -85,7 +84,7 @@ def _stack(app: Celeriac, task_id: str, remote: RemoteOptions) -> int:
 
     check_reachable(app, remote)
     try:
-        found = app._celeriac.operations.tasks.stack(task_id, timeout_s=remote.given_timeout_s)
+        found = app._celeriac.operations.tasks.stack(task_id, timeout_s=remote.timeout_s)
     except NotFound as exc:
         raise CommandError(f"{exc.message}.", "`celeriac -A APP inspect active` lists the running tasks.") from exc
     except NotImplementedError as exc:
@@ -132,7 +131,7 @@ def _show_tasks(invocation: Invocation, command: Command, answers: dict[str, Any
     from celeriac.cli.output.nodes import show_scheduled, show_tasks
     from celeriac.cli.output.tables import make_display
 
-    display = make_display(invocation, time.time())
+    display = make_display(invocation)
     if command.name == "scheduled":
         # Nodes that consume from the same queue report the same tasks.
         unique = {entry["request"]["id"]: entry for entries in answers.values() for entry in entries}

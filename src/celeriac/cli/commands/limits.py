@@ -7,17 +7,15 @@ A limit may apply separately to each key, such as ``customer=acme``. `LimitStatu
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Literal
 
 import click
 from msgspec import to_builtins
 
-from celeriac.cli.command import CliCommand, CliGroup, pass_json_on
-from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice
+from celeriac.cli.command import CliCommand, CliGroup, json_option, pass_json_on
+from celeriac.cli.invocation import Invocation, load_tasks, notice, using_app
 from celeriac.cli.output import as_data
 
 if TYPE_CHECKING:
@@ -44,12 +42,11 @@ _key_option = click.option(
     metavar="KEY",
     help="Only this key, such as tenant=acme or acme. Repeat it for further parameters.",
 )
-_json_option = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 
 
 @contextmanager
 def _limits(invocation: Invocation) -> Iterator[LimitOperations]:
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         load_tasks(app)
         yield app._celeriac.operations.limits
 
@@ -73,7 +70,7 @@ def _concurrency(text: str) -> int | str:
 
 
 @click.group(cls=CliGroup, invoke_without_command=True, epilog=_EPILOG, subcommand_metavar="[COMMAND] ...")
-@_json_option
+@json_option
 @click.pass_context
 def limits(ctx: click.Context, /, wants_json: bool) -> None:
     """Show and change the limits that hold for all workers."""
@@ -84,7 +81,7 @@ def limits(ctx: click.Context, /, wants_json: bool) -> None:
 
 
 @limits.command("list", cls=CliCommand)
-@_json_option
+@json_option
 @click.pass_obj
 def list_limits(invocation: Invocation, /, wants_json: bool) -> None:
     """List the limits with their use."""
@@ -101,7 +98,7 @@ def list_limits(invocation: Invocation, /, wants_json: bool) -> None:
 @limits.command(cls=CliCommand)
 @click.argument("name")
 @_key_option
-@_json_option
+@json_option
 @click.pass_obj
 def show(invocation: Invocation, /, name: str, values: Sequence[str], wants_json: bool) -> None:
     """Show a limit with its tasks, and the keys that are in use or changed."""
@@ -182,4 +179,4 @@ def _show(invocation: Invocation, uses: Sequence[tuple[LimitStatus, LimitUse]]) 
             count(use.running or 0),
             Text(", ".join(notes), style="yellow"),
         )
-    make_display(invocation, time.time()).console.print(rows)
+    make_display(invocation).console.print(rows)

@@ -7,9 +7,7 @@ change nothing yet: they return an action, which `run_bulk` previews, confirms a
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Sequence
-from typing import Any
 
 import click
 
@@ -17,14 +15,14 @@ from celeriac._core.model.advice.shell import quote
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations, report_missing_database
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
-from celeriac.cli.command import CliCommand, CliGroup, pass_json_on
+from celeriac.cli.command import CliCommand, CliGroup, json_option, limit_option, pass_json_on
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.filters import match_option, names_option
 from celeriac.cli.hand_back import run_hand_back
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
-from celeriac.cli.typed_options import pass_group
+from celeriac.cli.typed_options import pass_group, stacked
 from celeriac.operations import NotFound, Operations, QueueCounts, WaitingFilter
 
 _SHOWN = 20
@@ -79,7 +77,7 @@ empty    the time until no task is ready, at these rates
     show_default=True,
     help="The time between the two samples for the rates; 0 takes only one.",
 )
-@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@json_option
 @click.pass_context
 def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float, wants_json: bool) -> int | None:
     """Show and manage queues."""
@@ -107,7 +105,7 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float
 
     from celeriac.cli.output.tables import make_display, show_depths
 
-    show_depths(make_display(invocation, time.time()), [each.depth for each in stats], stats)
+    show_depths(make_display(invocation), stats)
     _print_hints(invocation, [each.depth for each in stats])
     return 0
 
@@ -123,27 +121,18 @@ def _print_hints(invocation: Invocation, depths: Sequence[QueueCounts]) -> None:
         click.echo(f"\nTo resume a paused queue: {suggest_command('queues resume QUEUE')}")
 
 
-_LIMIT = click.option(
-    "-n",
-    "--limit",
-    metavar="N",
-    type=click.IntRange(min=0),
-    default=_SHOWN,
-    show_default=True,
-    help="Maximum number to show; 0 for all.",
-)
+_LIMIT = limit_option(_SHOWN, help="Maximum number to show; 0 for all.")
 _KEY = click.option(
     "--key", metavar="KEY", help="Only this key of fair_by, ordered_by or a limit, such as tenant=acme."
 )
 _MATCH = match_option("--search")
-_AS_JSON = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 
 
 @queues.command(cls=CliCommand)
 @click.argument("queue")
 @_LIMIT
 @click.option("--force", is_flag=True, help="Read a quorum queue of RabbitMQ, which moves the messages to its end.")
-@_AS_JSON
+@json_option
 @click.pass_obj
 def peek(invocation: Invocation, /, queue: str, limit: int, force: bool, wants_json: bool) -> int:
     """Show the next messages in QUEUE, in delivery order, without consuming them."""
@@ -169,7 +158,7 @@ def peek(invocation: Invocation, /, queue: str, limit: int, force: bool, wants_j
 
     from celeriac.cli.output.tables import make_display, show_waiting
 
-    show_waiting(make_display(invocation, time.time()), waiting)
+    show_waiting(make_display(invocation), waiting)
     return 0
 
 
@@ -179,7 +168,7 @@ def peek(invocation: Invocation, /, queue: str, limit: int, force: bool, wants_j
     "-n", "--limit", metavar="N", type=click.IntRange(1, 1000), default=10, show_default=True, help="Number to show."
 )
 @_KEY
-@_AS_JSON
+@json_option
 @click.pass_obj
 def keys(invocation: Invocation, /, queue: str, limit: int, key: str | None, wants_json: bool) -> int:
     """Show the keys of fair_by, ordered_by and limits with the most waiting tasks in QUEUE."""
@@ -192,7 +181,7 @@ def keys(invocation: Invocation, /, queue: str, limit: int, key: str | None, wan
     elif found:
         from celeriac.cli.output.tables import make_display, show_keys
 
-        show_keys(make_display(invocation, time.time()), found)
+        show_keys(make_display(invocation), found)
     else:
         click.echo(f"No task of the queue {queue} waits under {'a' if key is None else 'that'} key.")
     _show_paused_keys(operations, queue)
@@ -204,17 +193,14 @@ def _show_paused_keys(operations: Operations, queue: str) -> None:
         click.echo(f"Paused keys of {queue}: {', '.join(paused)}", err=True)
 
 
-def _waiting_options(command: Any) -> Any:
-    """Add the argument QUEUE and the options of a `WaitingFilter`, which is passed as `wanted`."""
-    command = pass_group("wanted", WaitingFilter)(command)
-    for option in (
-        click.option("--state", type=_STATE_CHOICE, help="Only tasks in this state."),
-        _MATCH,
-        click.option("--task", metavar="NAME", help="Only this task."),
-        click.argument("queue"),
-    ):
-        command = option(command)
-    return command
+_waiting_options = stacked(
+    click.argument("queue"),
+    click.option("--task", metavar="NAME", help="Only this task."),
+    _MATCH,
+    click.option("--state", type=_STATE_CHOICE, help="Only tasks in this state."),
+    pass_group("wanted", WaitingFilter),
+)
+"""Adds the argument QUEUE and the options of a `WaitingFilter`, which is passed as `wanted`."""
 
 
 def _open_queue(invocation: Invocation, queue: str) -> Operations:
@@ -238,7 +224,7 @@ _WHOLE = click.option("--whole", is_flag=True, help="Read the whole queue, even 
 @_LIMIT
 @click.option("--cursor", metavar="CURSOR", help="Continue after an earlier page.")
 @_WHOLE
-@_AS_JSON
+@json_option
 @click.pass_obj
 def search(
     invocation: Invocation,
@@ -266,7 +252,7 @@ def search(
     from celeriac.cli.output.tables import make_display, show_waiting
 
     if page.tasks:
-        show_waiting(make_display(invocation, time.time()), page.tasks)
+        show_waiting(make_display(invocation), page.tasks)
     elif page.cursor is None:
         click.echo("No matching tasks.")
 
@@ -281,7 +267,7 @@ def search(
 @click.option("--by", metavar="ARGUMENT", help="Count the values of this argument instead of the task names.")
 @_LIMIT
 @_WHOLE
-@_AS_JSON
+@json_option
 @click.pass_obj
 def count(
     invocation: Invocation,
@@ -309,7 +295,7 @@ def count(
     from celeriac.cli.output.tables import make_display, show_counts
 
     if shown:
-        show_counts(make_display(invocation, time.time()), by or "task", shown, total, found.is_sample)
+        show_counts(make_display(invocation), by or "task", shown, total, found.is_sample)
     else:
         click.echo("No matching tasks.")
 
@@ -324,10 +310,13 @@ def count(
     return 0
 
 
-def _waiting_action(command: Any) -> Any:
-    """Add the arguments and options of an action on waiting tasks."""
-    command = click.option("--all", "everything", is_flag=True, help="Select all tasks.")(bulk_options(command))
-    return _waiting_options(click.argument("ids", nargs=-1, metavar="[ID]... | -")(command))
+_waiting_action = stacked(
+    _waiting_options,
+    click.argument("ids", nargs=-1, metavar="[ID]... | -"),
+    click.option("--all", "everything", is_flag=True, help="Select all tasks."),
+    bulk_options,
+)
+"""Adds the arguments and options of an action on waiting tasks."""
 
 
 def _waiting_selection(ids: Sequence[str], wanted: WaitingFilter, *, everything: bool) -> list[str] | WaitingFilter:
@@ -392,7 +381,7 @@ def flatten(invocation: Invocation, /, queue: str, bulk: BulkOptions) -> int:
 @click.option("--dry-run", is_flag=True, help="Only show what would happen. Workers may be running.")
 @click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option("--force", is_flag=True, help="Also hand back the tasks that Celery cannot run as they were meant.")
-@_AS_JSON
+@json_option
 @pass_group("bulk", BulkOptions)
 @click.pass_obj
 def hand_back(invocation: Invocation, /, names: Sequence[str] | None, force: bool, bulk: BulkOptions) -> int:
@@ -421,11 +410,18 @@ def run_now(
     return run_bulk(action, BulkWords("Run", "Made ready", "delayed task"), bulk, must_confirm=not ids)
 
 
+_pause_options = stacked(
+    click.argument("names", nargs=-1, metavar="[QUEUE]..."),
+    _KEY,
+    click.option(
+        "--task", "tasks", multiple=True, metavar="NAME", help="Only this task, in all queues. May be repeated."
+    ),
+    json_option,
+)
+
+
 @queues.command(cls=CliCommand)
-@click.argument("names", nargs=-1, metavar="[QUEUE]...")
-@_KEY
-@click.option("--task", "tasks", multiple=True, metavar="NAME", help="Only this task, in all queues. May be repeated.")
-@_AS_JSON
+@_pause_options
 @click.pass_obj
 def pause(
     invocation: Invocation, /, names: Sequence[str], key: str | None, tasks: Sequence[str], wants_json: bool
@@ -461,10 +457,7 @@ def pause(
 
 
 @queues.command(cls=CliCommand)
-@click.argument("names", nargs=-1, metavar="[QUEUE]...")
-@_KEY
-@click.option("--task", "tasks", multiple=True, metavar="NAME", help="Only this task, in all queues. May be repeated.")
-@_AS_JSON
+@_pause_options
 @click.pass_obj
 def resume(
     invocation: Invocation, /, names: Sequence[str], key: str | None, tasks: Sequence[str], wants_json: bool

@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
-from contextlib import closing
 from typing import TYPE_CHECKING
 
 import click
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import CliCommand, json_option
 from celeriac.cli.failure import CommandError
-from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app, suggest_command
+from celeriac.cli.invocation import Invocation, suggest_command, using_app
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import one_line
 
@@ -50,14 +47,14 @@ Exit code: 0, or 1 if TASK has no run and no discarded call in the period.
 @click.option("--period", type=click.Choice(_PERIODS), default="1h", show_default=True, help="How far to look back.")
 @click.option("--sort", type=click.Choice(_ORDERS), help="The greatest comes first.  [default: time; with TASK, p95]")
 @click.option("-n", "--limit", type=click.IntRange(min=0), default=20, show_default=True, help="Rows; 0 for all.")
-@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@json_option
 @click.pass_obj
 def top(
     invocation: Invocation, /, *, task: str | None, period: Period, sort: SortOrder | None, limit: int, wants_json: bool
 ) -> None:
     """Show the wait, run time, CPU time and memory of each task, or of TASK for each value of an argument."""
     shown = slice(limit or None)
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         stats = app._celeriac.operations.stats
         if task is not None:
             found = stats.get(task, period, sort=sort or "p95")
@@ -126,7 +123,7 @@ def _print_table(invocation: Invocation, title: str, rows: Sequence[RunStats]) -
             "-" if row.memory_growth_bytes is None else f"{row.memory_growth_bytes / 2**20:+,.1f} MB",
             *([count(row.discarded, "yellow")] if has_discarded else ()),
         )
-    make_display(invocation, time.time()).console.print(made)
+    make_display(invocation).console.print(made)
 
 
 def _describe(outlier: Outlier) -> str:

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import importlib.util
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
-from celeriac.cli.command import CliGroup, OverridableCommand, ignored_option
+from celeriac._settings.sources import resolve
+from celeriac._settings.upgrade import SettingFinding, SettingsReview, SettingVerdict, detect_namespace, review
+from celeriac.cli.command import CliGroup, OverridableCommand, ignored_option, json_option
 from celeriac.cli.failure import EXIT_FAILED, EXIT_SOFTWARE, EXIT_USAGE, CommandError
+from celeriac.cli.find_app import cwd_in_path, user_traceback
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.as_data import dump
 from celeriac.cli.output.text import counted
-
-if TYPE_CHECKING:
-    from celeriac._settings.upgrade import SettingFinding, SettingsReview, SettingVerdict
 
 _EPILOG = """
 \b
@@ -65,15 +64,13 @@ def upgrade() -> None:
     metavar="NAME",
     help="Read only names that begin with NAME_, as in config_from_object. [default: detected; '' for none]",
 )
-@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@json_option
 @ignored_option("--django", why="Django's namespace is detected, or given with --namespace")
 @ignored_option("--compat", why="the file is only checked, and old names keep working")
 @ignored_option("--no-backup", why="the file is only checked, never modified")
 @click.pass_obj
 def settings(invocation: Invocation, /, source: str | None, namespace: str | None, wants_json: bool) -> int:
     """Check the Celery settings in SOURCE: a file, a module, or a class or dict in one. Nothing is modified."""
-    from celeriac._settings.upgrade import detect_namespace, review
-
     if source is None:
         if not invocation.app_path:
             raise CommandError(
@@ -97,9 +94,6 @@ def settings(invocation: Invocation, /, source: str | None, namespace: str | Non
 
 def _read(source: str) -> Any:
     """Load the module, class or mapping that `source` names, or raise `CommandError`."""
-    from celeriac._settings.sources import resolve
-    from celeriac.cli.find_app import cwd_in_path, user_traceback
-
     path, _, attribute = source.partition(":")
     try:
         with cwd_in_path():
@@ -136,19 +130,14 @@ def _run_file(path: Path) -> Any:
     assert spec is not None
     assert spec.loader is not None
     module = importlib.util.module_from_spec(spec)
-    with _parent_in_path(path):
-        spec.loader.exec_module(module)
-    return module
 
-
-@contextmanager
-def _parent_in_path(path: Path) -> Iterator[None]:
     folder = str(path.resolve().parent)
     sys.path.append(folder)
     try:
-        yield
+        spec.loader.exec_module(module)
     finally:
         sys.path.remove(folder)
+    return module
 
 
 def _show(answer: SettingsReview, source: str) -> None:

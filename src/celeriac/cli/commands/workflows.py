@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
-from contextlib import closing
 
 import click
 import msgspec
@@ -13,10 +11,9 @@ from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.states import PENDING, REVOKED
 from celeriac.cli.admin import print_history_hint
 from celeriac.cli.bulk import warn_of_unreadable
-from celeriac.cli.command import CliCommand
+from celeriac.cli.command import CliCommand, json_option, limit_option
 from celeriac.cli.failure import EXIT_USAGE, CommandError
-from celeriac.cli.find_app import cwd_in_path
-from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
+from celeriac.cli.invocation import Invocation, load_tasks, notice, suggest_command, using_app
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted, one_line
 from celeriac.cli.workflow_options import FILTER_OPTIONS, filter_options
@@ -53,18 +50,10 @@ Exit code: 0, or 1 if nothing is known about ID.
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="[ID]", required=False)
 @filter_options("failed", "running", "suspended", "succeeded")
-@click.option(
-    "-n",
-    "--limit",
-    metavar="N",
-    type=click.IntRange(min=0),
-    default=50,
-    show_default=True,
-    help="Maximum number; 0 for all.",
-)
+@limit_option(50)
 @click.option("--cursor", metavar="CURSOR", help="Continue after an earlier page.")
 @click.option("--dismiss", is_flag=True, help="Remove the canvas ID from the list, if no failure of it is kept.")
-@click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
+@json_option
 @click.pass_obj
 def workflows(
     invocation: Invocation,
@@ -101,7 +90,7 @@ def workflows(
 def _list_workflows(
     invocation: Invocation, wanted: WorkflowFilter, limit: int, cursor: str | None, *, wants_json: bool
 ) -> None:
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         page = app._celeriac.operations.workflows.list(wanted, limit=limit or None, cursor=cursor)
 
     if wants_json:
@@ -141,7 +130,8 @@ def _show_rows(invocation: Invocation, listed: Sequence[WorkflowSummary]) -> Non
 
     from celeriac.cli.output.tables import format_duration, make_display, table
 
-    now = time.time()
+    display = make_display(invocation)
+    now = display.now
     rows = table(
         ("id", False),
         ("workflow", False),
@@ -161,7 +151,7 @@ def _show_rows(invocation: Invocation, listed: Sequence[WorkflowSummary]) -> Non
             "-" if each.started_at is None else f"{format_duration(now - each.started_at)} ago",
             Text("; ".join(filter(None, (_wait_of(each, now), _error_of(each)))) or "-", "red" if each.error else ""),
         )
-    make_display(invocation, now).console.print(rows)
+    display.console.print(rows)
 
 
 def _title_of(workflow: WorkflowSummary) -> str:
@@ -209,7 +199,7 @@ def _error_of(workflow: WorkflowSummary) -> str:
 
 
 def _dismiss_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) -> None:
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         app._celeriac.operations.workflows.dismiss(task_id)
         click.echo(as_data.dump({"dismissed": task_id}) if wants_json else f"Dismissed {task_id}.")
 
@@ -217,7 +207,7 @@ def _dismiss_workflow(invocation: Invocation, task_id: str, *, wants_json: bool)
 def _show_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) -> None:
     from celeriac.cli.output.task import show_task
 
-    with closing(load_app(invocation)) as app, cwd_in_path():
+    with using_app(invocation) as app:
         load_tasks(app)  # for their limits
         operations = app._celeriac.operations
         timeline = operations.timelines.read(task_id)
@@ -256,7 +246,7 @@ def _show_graph(invocation: Invocation, graph: WorkflowGraph) -> None:
         state = Text(f"{word} <- failed here", style="red") if node.id in failed and not node.folded else Text(word)
         shown_id = f"{sum(node.folded.values()):,} more" if node.folded else node.id
         rows.add_row(str(node.column + 1), Text(shown_id, no_wrap=True), Text(node.name or "?"), state)
-    make_display(invocation, time.time()).console.print(rows)
+    make_display(invocation).console.print(rows)
 
     for step in graph.failed:
         click.secho(

@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 from celeriac._core.model.times.iso import moment_at
 
 if TYPE_CHECKING:
-    from celeriac.operations import DeadTask, FailureGroup, QueueCounts, QueueKey, QueueStats, WaitingTask
+    from celeriac.operations import DeadTask, FailureGroup, QueueKey, QueueStats, WaitingTask
 
 
 def dump(value: Any, *, indent: int | None = 2) -> str:
@@ -19,8 +19,11 @@ def dump(value: Any, *, indent: int | None = 2) -> str:
     return json.dumps(plain, ensure_ascii=False, indent=indent)
 
 
-def depth_to_dict(depth: QueueCounts) -> dict[str, Any]:
-    """Return the message counts of a queue as a dict."""
+def queue_to_dict(stats: QueueStats) -> dict[str, Any]:
+    """Return the counts, the age and the rates of a queue as a dict."""
+    depth = stats.depth
+    figures = {name: getattr(stats, name) for name in stats.__struct_fields__ if name != "depth"}
+    rounded = {name: round(value, 3) if isinstance(value, float) else value for name, value in figures.items()}
     return {
         "queue": depth.queue,
         "ready": depth.ready,
@@ -31,14 +34,9 @@ def depth_to_dict(depth: QueueCounts) -> dict[str, Any]:
         "parked": depth.parked,
         "failed": depth.failed,
         "paused": depth.paused,
+        "is_estimate": depth.is_estimate,
+        **rounded,
     }
-
-
-def queue_to_dict(stats: QueueStats) -> dict[str, Any]:
-    """Return the counts, the age and the rates of a queue as a dict."""
-    figures = {name: getattr(stats, name) for name in stats.__struct_fields__ if name != "depth"}
-    rounded = {name: round(value, 3) if isinstance(value, float) else value for name, value in figures.items()}
-    return {**depth_to_dict(stats.depth), "is_estimate": stats.depth.is_estimate, **rounded}
 
 
 def message_to_dict(one: WaitingTask) -> dict[str, Any]:
@@ -48,8 +46,8 @@ def message_to_dict(one: WaitingTask) -> dict[str, Any]:
         "task": one.message.task,
         "arguments": one.message.arguments,
         "state": "running" if one.state == "claimed" else one.state,
-        "sent": _format_time(one.sent_at),
-        "due": _format_time(one.due_at),
+        "sent": format_time(one.sent_at),
+        "due": format_time(one.due_at),
         "priority": one.message.priority,
         "attempt": one.attempt,
         "crashes": one.crashes,
@@ -71,8 +69,8 @@ def failure_group_to_dict(group: FailureGroup) -> dict[str, Any]:
         "line": group.error.line,
         "called_task": None if group.error.origin is None else group.error.origin.task,
         "count": group.count,
-        "first": _format_time(group.first_at),
-        "last": _format_time(group.last_at),
+        "first": format_time(group.first_at),
+        "last": format_time(group.last_at),
         "example": {"id": group.example_id, "text": group.error.text, "worker": group.error.worker},
         "failed": group.failed,
         "parked": group.parked,
@@ -88,7 +86,7 @@ def dead_letter_to_dict(dead_letter: DeadTask) -> dict[str, Any]:
         "arguments": dead_letter.message.arguments,
         "queue": dead_letter.message.queue,
         "reason": dead_letter.reason,
-        "buried": _format_time(dead_letter.buried_at),
+        "buried": format_time(dead_letter.buried_at),
         "crashes": dead_letter.crashes,
         "parked": dead_letter.parked,
         "failed": dead_letter.failed,
@@ -96,5 +94,6 @@ def dead_letter_to_dict(dead_letter: DeadTask) -> dict[str, Any]:
     }
 
 
-def _format_time(at: float | None) -> str | None:
+def format_time(at: float | None) -> str | None:
+    """Return a POSIX time as local ISO 8601 text, such as ``2030-01-31T09:00:00+01:00``."""
     return None if at is None else moment_at(at, None).isoformat(timespec="seconds")

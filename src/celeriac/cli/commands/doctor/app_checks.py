@@ -79,7 +79,7 @@ class Loaded:
         self.failure: Finding | None = None
         """The error of the import, if it has failed. `app` is still set if only the import of the tasks has failed."""
 
-        if invocation.app_path or invocation.app is not None:
+        if invocation.names_app:
             try:
                 with cwd_in_path():
                     self._load(invocation)
@@ -341,5 +341,9 @@ def _find_queues(
 
 def location_of_task(task: Task[Any, Any]) -> Location | None:
     """Return where a task's function is defined, if that is in a file."""
-    code = getattr(inspect.unwrap(task.run), "__code__", None)
+    return location_of_code(getattr(inspect.unwrap(task.run), "__code__", None))
+
+
+def location_of_code(code: Any) -> Location | None:
+    """Return where a code object begins, if there is one and it comes from a file."""
     return Location(code.co_filename, code.co_firstlineno) if code and Path(code.co_filename).exists() else None

@@ -26,7 +26,7 @@ _AROUND = 7
 @contextmanager
 def live(invocation: Invocation, state: State, freq_s: float, keys: KeyCommands) -> Iterator[None]:
     """Show workers and recent tasks until the block exits. A thread redraws them every `freq_s` seconds."""
-    console = make_display(invocation, time.time()).console
+    console = make_display(invocation).console
 
     def draw() -> Group:
         rows_max = max(1, console.height - len(state.workers) - _AROUND)
@@ -38,7 +38,8 @@ def live(invocation: Invocation, state: State, freq_s: float, keys: KeyCommands)
             return Group(*lines[:2], *lines[2:][-max(1, console.height - 4) :], Text(), footer)
 
         tasks = _tasks(state, rows_max, keys.selected)
-        return Group(_workers(state), Text(), tasks, Text(_sum(state), style="dim"), footer)
+        totals = f"\n{state.event_count:,} events, {state.task_count:,} tasks. Press Ctrl-C to exit."
+        return Group(_workers(state), Text(), tasks, Text(totals, style="dim"), footer)
 
     def on_key(key: str) -> None:
         keys.press(key)
@@ -52,10 +53,6 @@ def live(invocation: Invocation, state: State, freq_s: float, keys: KeyCommands)
 def _printable(text: str) -> str:
     """Escape control characters other than line breaks, so that task data cannot command the terminal."""
     return "".join(char if char.isprintable() or char == "\n" else ascii(char)[1:-1] for char in text)
-
-
-def _sum(state: State) -> str:
-    return f"\n{state.event_count:,} events, {state.task_count:,} tasks. Press Ctrl-C to exit."
 
 
 def _workers(state: State) -> Table:
