@@ -230,7 +230,7 @@ def _calling_request() -> Context | None:
 def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tuple[Call, Serializer]:
     """Check what a call embeds, choose its serializer, convert its models, and mask the arguments that are hidden."""
     # Only error callbacks that are given as signatures are checked here. A bare expression, which has no attribute
-    # `node`, belongs to a workflow that its sender has already checked.
+    # `expression`, belongs to a workflow that its sender has already checked.
     if call.errbacks:
         check_errbacks(app, (getattr(errback, "expression", None) for errback in call.errbacks))
 

@@ -148,8 +148,8 @@ class _Embedded:
     def dump(self, expression: Expression, *, follows: bool = True) -> Expression:
         """Return an expression with the arguments of its later tasks dumped.
 
-        `follows` says whether the node itself is sent later, with a result before its arguments. If not, the arguments
-        of its first tasks are left for their own sending to dump.
+        `follows` says whether the expression itself is sent later, with a result before its arguments. If not, the
+        arguments of its first tasks are left for their own sending to dump.
         """
         if isinstance(expression, Leaf):
             return self._with_links(self._dump_leaf(expression, leading=1) if follows else expression)

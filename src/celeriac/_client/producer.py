@@ -288,9 +288,7 @@ class BatchBlock:
         """For each entry into the block, its batch and context token, or None if it has joined an outer batch."""
 
     def _end(self, error: object) -> Batch | None:
-        """Leave the block, and return the batch to publish. Return None if the block has raised or joined an outer
-        batch.
-        """
+        """Leave the block, and return the batch to publish, or None if the block has raised or joined an outer one."""
         entered = self._entered.pop()
         if entered is None:
             return None
@@ -774,8 +772,9 @@ class MessageProducer:
     def _retry_publish(
         self, messages: list[Message], retries: PublishRetries, error: BaseException, began_at: float
     ) -> None:
-        """Repeat a publish that has failed with `error`, while the policy allows it and time is left. Then raise the
-        last error.
+        """Repeat a publish that has failed with `error`, while the policy allows it and time is left.
+
+        Then raise the last error.
         """
         retry = 0
         attempted_at = began_at

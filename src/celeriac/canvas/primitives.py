@@ -5,8 +5,6 @@ Celery has copied the signature. To behave in the same way, the sources of a wor
 signatures that Celery would not have copied, and `celeriac.canvas.sources` applies their changes.
 """
 
-# A signature creates chains and stamps itself, so these modules import each other, lazily or for types only.
-
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -38,9 +38,9 @@ Read `transaction.py` first.
   is recorded.
 
 Related code that does not import the feature
---------------------------------------------- Most code that knows atomic tasks imports this package,
-`_core/model/runs/atomic.py` or `_core/model/ports/transactions.py`, or reads `is_atomic` or `Run.atomic`. This does
-not:
+---------------------------------------------
+Most code that knows atomic tasks imports this package, `_core/model/runs/atomic.py` or
+`_core/model/ports/transactions.py`, or reads `is_atomic` or `Run.atomic`. This does not:
 
 - `schedules/entries.py` refuses a periodic task with a fixed id.
 - `adapters/sql/schema.py` has the table. `adapters/sql/leases.py` and `adapters/sql/broker.py` end the database session

@@ -27,8 +27,9 @@ Read `task.py` first.
 - `buffer.py` forms the batches, calls the function within its time limits, and gives each item its outcome.
 
 Related code that does not import the feature
---------------------------------------------- Most code that knows batch tasks imports this package, or uses `Batching`,
-`batch_buffer` or `is_batch_item`. This does not:
+---------------------------------------------
+Most code that knows batch tasks imports this package, or uses `Batching`, `batch_buffer` or `is_batch_item`. This does
+not:
 
 - `worker/config.py` adds the pools, named ``batch:TASK``. `worker/log.py` warns if a worker cannot have them, and
   `cli/output/banner.py` shows them.

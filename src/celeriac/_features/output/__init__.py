@@ -33,9 +33,9 @@ A stream is in the state store. That of an eager run stays in memory.
 | ``stream-page:NAME:NUMBER`` | One `Page`. The numbers start at 0 and have no holes. | The same. |
 | ``members:ID`` | The `StartedChord` that has replaced this task. | `result_expires`, but at least a day. |
 
-While the task is unfinished, the keys of its stream last for `result_expires` and a day, or for `result_expires` and 30 days if the task
-is durable, and are renewed from time to time. When it ends, they get the lifetime of its result. They do not expire if
-results do not. A stream takes no more values once it has reached `result_stream_bytes_max`.
+While the task is unfinished, the keys of its stream last for `result_expires` and a day, or for `result_expires` and 30
+days if the task is durable, and are renewed from time to time. When it ends, they get the lifetime of its result. They
+do not expire if results do not. A stream takes no more values once it has reached `result_stream_bytes_max`.
 
 A custom state has no key of its own, because it is stored as the task's record in the result store. That of a durable
 task lasts 30 days longer than a result. The feature has no SQL table of its own. Its only mark on messages is the
@@ -57,8 +57,9 @@ Read `rules.py` first, and then `run.py`. The modules are imported at their firs
 - `lifetimes.py` computes how long output is kept.
 
 Related code that does not import the feature
---------------------------------------------- Most code that knows the output imports this package or
-`_core/model/runs/streams.py`, or uses `Run.output`. This does not:
+---------------------------------------------
+Most code that knows the output imports this package or `_core/model/runs/streams.py`, or uses `Run.output`. This does
+not:
 
 - `canvas/eager.py` and `result/eager.py` keep the pages of an eager run in memory.
 - `worker/child/execute.py` and `worker/child/outcome.py` keep the start of a run from losing the custom state of a
