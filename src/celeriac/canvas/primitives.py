@@ -1,8 +1,7 @@
 """The `chain` and `group` primitives, which are composed of other signatures.
 
-A program may change a signature after it has put it into a workflow. In Celery, that changes the workflow too, unless
-Celery has copied the signature. To behave in the same way, the sources of a workflow (`linked_sources`) are those
-signatures that Celery would not have copied, and `celeriac.canvas.sources` applies their changes.
+The sources of a workflow (`linked_sources`) are those of its signatures that Celery would not have copied, so that their
+later changes reach the workflow as they do in Celery (`celeriac.canvas.sources`).
 """
 
 from __future__ import annotations

@@ -1,10 +1,7 @@
 """The `Signature` class: a task call, possibly with partial arguments, that can be passed around and combined.
 
 A signature holds an immutable expression. A method that changes the signature builds a new expression for
-`set_expression`.
-
-In Celery, a change of one signature also shows in the workflows that contain it. `celeriac.canvas.sources` reproduces
-that with the two lists `linked_parts` and `linked_sources`.
+`set_expression`. `celeriac.canvas.sources` passes that change on to the workflows that contain the signature.
 """
 
 # ruff: noqa: PYI019 - typing has Self from 3.11 only

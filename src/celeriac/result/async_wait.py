@@ -1,9 +1,7 @@
 """Waiting for results on an event loop. This module is imported on first use, because it imports asyncio.
 
-The process has one *listener* thread, which delivers the records of tasks to the waiting coroutines.
-
-If the caller is itself a task in a worker, it waits inside a `waiting` block. That tells its pool that another task may
-use the slot meanwhile.
+It does for coroutines what `celeriac.result.sync_wait` describes. The records come from the thread of
+`celeriac._client.listener`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The worker's part in an atomic task.
-
-The body of an atomic task commits a completion record together with its own writes. If the process dies after that, the
-next delivery continues from the record instead of running the body, and the task succeeds.
-"""
+"""The worker's part in an atomic task, which lets a later delivery continue from the completion record."""
 
 from __future__ import annotations
 

@@ -1,10 +1,4 @@
-"""The transaction around the body of an atomic task.
-
-The body's writes are committed together with the call's completion record. The node then settles the message as it does
-for any task. If the process dies before that, the next delivery finds the record and continues from it instead of
-running the body. A run reports an error only if it knows that nothing was committed; otherwise it returns its message
-to the queue, and the next delivery finds out.
-"""
+"""The transaction in which the body of an atomic task commits its writes together with its completion record."""
 
 from __future__ import annotations
 

@@ -1,10 +1,7 @@
 """Forming the batches of a batch task in a worker, and giving each item its outcome.
 
-Each message of a batch task runs as a coroutine, which adds its item to the task's `BatchBuffer` and waits. The buffer
-calls the body with a list of items when it has enough of them, when one has waited long enough, or when the worker is
-shutting down. Until then the worker holds each message as it holds any running task, so a killed worker loses none.
-
-Each message has a `Run` of its own, and the body runs in one more `Run`, which belongs to no message.
+The package's docstring says when the `BatchBuffer` of a task calls the body. It also does so when the worker is
+shutting down. Each message has a `Run` of its own, and the body runs in one more `Run`, which belongs to no message.
 """
 
 from __future__ import annotations

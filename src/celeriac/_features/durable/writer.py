@@ -1,7 +1,5 @@
 """One run's view of its journal: the stored state plus the changes that are not written yet.
 
-A run queues its changes to the journal here until it calls `save`.
-
 The message may be delivered again while this run is still alive. A run that finds another lock token than its own in
 the journal has been *taken over*, and must stop.
 """

@@ -2,10 +2,7 @@
 
 The state store has no lists, so each page is a key with a number, starting at 0. Several runs may write to one stream.
 Each takes the first free number with `add_if_absent`, so there are no holes, and a reader can stop at the first missing
-page.
-
-Pages are never changed. To take back the values of work that is repeated or dropped, a writer appends a withdrawal, and
-readers then discard them (`rules.py`).
+page. Pages are never changed.
 
 The keys of the pages do not contain the task's id, but a random name that ``stream:ID`` holds. That name expires before
 the pages do. If the id is used again later, its stream gets a new name, and no remaining page of the old one joins it.
