@@ -27,7 +27,6 @@ from celeriac._client.loops import copy_error
 from celeriac._client.retry_policy import RETRY_CUTOFF_FRACTION, PublishRetries
 from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
 from celeriac._core.model.message import Message
-from celeriac._core.model.stores.blobs import PublishTarget
 
 _PENDING_MAX = 8192
 """The maximum number of pending sends per loop. Further senders wait for capacity."""
@@ -155,16 +154,14 @@ class AsyncProducer:
     something to send and exits after some seconds without messages.
 
     Args:
-        open_broker: Returns the process's open broker. May block.
+        publish: Makes one attempt to publish messages. May block.
         on_sent: Called with the published messages. Must not raise.
     """
 
     def __init__(
-        self,
-        open_broker: Callable[[], PublishTarget],
-        on_sent: Callable[[Sequence[Message]], None] = lambda _messages: None,
+        self, publish: Callable[[Sequence[Message]], None], on_sent: Callable[[Sequence[Message]], None]
     ) -> None:
-        self._open_broker = open_broker
+        self._publish_once = publish
         self._on_sent = on_sent
         self._buffers: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopBuffer] = weakref.WeakKeyDictionary()
         self._lock = threading.Lock()
@@ -304,7 +301,7 @@ class AsyncProducer:
     def _try_publish(self, sends: Sequence[_PendingSend]) -> BaseException | None:
         messages = [message for pending in sends for message in pending.messages]
         try:
-            self._open_broker().publish(messages)
+            self._publish_once(messages)
         except BaseException as exc:  # noqa: BLE001 - raised where it is waited for
             return exc
         self._on_sent(messages)

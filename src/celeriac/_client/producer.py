@@ -48,7 +48,6 @@ from celeriac._core.model.message import Message, confirmed
 from celeriac._core.model.ports import Broker, ImplicitTransactions, PendingChanges
 from celeriac._core.model.runs.context import TASK_SCOPED
 from celeriac._core.model.runs.shield import shields
-from celeriac._core.model.stores.blobs import PublishTarget
 from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.runtime.alchemy import is_asynchronous, unscoped
 from celeriac._core.runtime.django_threads import on_query_thread, uses_django
@@ -314,18 +313,6 @@ class BatchBlock:
         batch = self._end(error)
         if batch is not None:
             await self._sender.asend_batch(batch)
-
-
-class BlobOffloadingBroker:
-    """A broker wrapper that moves large bodies to the blob store before publishing."""
-
-    def __init__(self, broker: Broker, offload_bodies: Callable[[Sequence[Message]], Sequence[Message]]) -> None:
-        self._broker = broker
-        self._offload_bodies = offload_bodies
-
-    def publish(self, messages: Sequence[Message]) -> None:
-        """Publish as `Broker.publish` does. Also raises BackendUnavailable if the blob store cannot be reached."""
-        self._broker.publish(self._offload_bodies(messages))
 
 
 class MessageProducer:
@@ -629,7 +616,7 @@ class MessageProducer:
 
         with self._lock:
             if self._async_producer is None:
-                self._async_producer = AsyncProducer(self._prepare_target, self._notify_sent)
+                self._async_producer = AsyncProducer(self._publish_once, self._notify_sent)
             return self._async_producer
 
     def is_unsent(self, task_ids: Collection[str]) -> bool:
@@ -750,20 +737,20 @@ class MessageProducer:
         shield = shields.mine
         shield.enter()
         try:
-            self._prepare_target().publish(messages)
+            self._publish_once(messages)
         finally:
             shield.leave()
         self._notify_sent(messages)
 
-    def _prepare_target(self) -> PublishTarget:
-        """Open the broker, run `on_sending` and return the publish target.
+    def _publish_once(self, messages: Sequence[Message]) -> None:
+        """Open the broker, run `on_sending`, move large bodies to the blob store, and publish.
 
-        Raises as `checked_broker` does, or BackendUnavailable.
+        Raises as `checked_broker` and `Broker.publish` do, or BackendUnavailable.
         """
         broker = self.checked_broker()
         if self.on_sending is not None:
             self.on_sending()
-        return broker if self.offload_bodies is None else BlobOffloadingBroker(broker, self.offload_bodies)
+        broker.publish(messages if self.offload_bodies is None else self.offload_bodies(messages))
 
     def _notify_sent(self, messages: Sequence[Message]) -> None:
         if self.on_sent is not None:

@@ -11,14 +11,6 @@ BLOB = "application/x-celeriac-blob"
 """The content type of a body or record that is only a reference to a blob."""
 
 
-class PublishTarget(Protocol):
-    """A target for publishing: a broker or a wrapper around one."""
-
-    def publish(self, messages: Sequence[Message]) -> None:
-        """Publish messages as `Broker.publish` does."""
-        ...
-
-
 class BodyOffloader(Protocol):
     """A converter that moves large bodies of messages and records to the blob store, and restores them.
 
