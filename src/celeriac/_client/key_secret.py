@@ -20,7 +20,7 @@ from typing import cast
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, DecodeError, ImproperlyConfigured
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.runs.shield import shields
+from celeriac._core.model.runs.shield import shielded
 from celeriac._core.wire.serialization.encryption import EncryptedSerializer
 from celeriac._settings import Settings
 from celeriac._settings.serializers import key_ring_names
@@ -75,15 +75,14 @@ def _make_reader(conf: Settings) -> Callable[[], bytes]:
     return bytes  # calling it returns the empty secret
 
 
+@shielded  # a time limit must not interrupt the store's connection
 def _read_secret(conf: Settings) -> bytes:
     key_ring_names(conf)  # checks the keys
     encryption_keys = conf["encryption_keys"]
 
-    shields.mine.enter()  # a time limit must not interrupt the store's connection
     try:
-        return _shared_secret(
-            cast("AppLike", conf.bound_app)._celeriac.state_store.open("the digests of keys"), encryption_keys
-        )
+        store = cast("AppLike", conf.bound_app)._celeriac.state_store.open("the digests of keys")
+        return _shared_secret(store, encryption_keys)
     except BackendUnavailable as exc:
         raise BrokerUnavailable(f"cannot read the secret for the digests of keys: {exc}") from exc
     except ImproperlyConfigured as exc:
@@ -91,8 +90,6 @@ def _read_secret(conf: Settings) -> bytes:
         if type(exc) is not ImproperlyConfigured:
             raise
         return _derived_from(encryption_keys[0])  # without a state store, no digest is kept that a rotation could split
-    finally:
-        shields.mine.leave()
 
 
 def _shared_secret(store: AtomicKvStore, encryption_keys: Sequence[str | bytes]) -> bytes:

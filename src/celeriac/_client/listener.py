@@ -22,7 +22,7 @@ from celeriac._client.loops import DeferredCall, copy_error, dispatch_calls
 from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import ResultWatch
-from celeriac._core.model.runs.shield import shields
+from celeriac._core.model.runs.shield import shielded
 from celeriac._core.model.states import PENDING, READY_STATES
 
 if TYPE_CHECKING:
@@ -92,71 +92,59 @@ class ResultListener:
 
     def add(self, subscriptions: Sequence[ResultSubscription]) -> None:
         """Register subscriptions without blocking."""
-        # The caller may be a task. The shield defers the exception of its time limit, which could leave the lock held.
-        shield = shields.mine
-        shield.enter()
-        try:
-            with self._lock:
-                calls = self._add_locked(subscriptions)
-        finally:
-            shield.leave()
+        calls = self._register(subscriptions)
         if calls:
             dispatch_calls(
                 (subscription.loop, (subscription.callback, (record, None))) for subscription, record in calls
             )
 
-    def _add_locked(self, subscriptions: Sequence[ResultSubscription]) -> list[tuple[ResultSubscription, Record]]:
+    @shielded  # the caller may be a task, and the exception of its time limit could leave the lock held
+    def _register(self, subscriptions: Sequence[ResultSubscription]) -> list[tuple[ResultSubscription, Record]]:
         """Register subscriptions and return those that must get a known record at once, with that record."""
         subscriptions_by_id = self._subscriptions
         new = []
         calls: list[tuple[ResultSubscription, Record]] = []
-        for subscription in subscriptions:
-            waiting = subscriptions_by_id.get(subscription.id)
-            if waiting is None:
-                subscriptions_by_id[subscription.id] = [subscription]
-                new.append(subscription.id)
-                continue
+        with self._lock:
+            for subscription in subscriptions:
+                waiting = subscriptions_by_id.get(subscription.id)
+                if waiting is None:
+                    subscriptions_by_id[subscription.id] = [subscription]
+                    new.append(subscription.id)
+                    continue
 
-            waiting.append(subscription)
-            record = self._last.get(subscription.id)
-            if record is not None:
-                subscription.seen = record.state
-                if subscription.follows:
-                    calls.append((subscription, record))
+                waiting.append(subscription)
+                record = self._last.get(subscription.id)
+                if record is not None:
+                    subscription.seen = record.state
+                    if subscription.follows:
+                        calls.append((subscription, record))
 
-        if self._thread is None:
-            self._start_locked()
-        elif new and self._watch is not None:
-            self._watch.add(new)
+            if self._thread is None:
+                self._start_locked()
+            elif new and self._watch is not None:
+                self._watch.add(new)
         return calls
 
     def _start_locked(self) -> None:
         self._thread = threading.Thread(target=self._run, name="celeriac-results", daemon=True)
         self._thread.start()
 
+    @shielded
     def drop(self, subscriptions: Sequence[ResultSubscription]) -> None:
         """Remove subscriptions. Those that have received a final record are already removed."""
-        shield = shields.mine
-        shield.enter()
-        try:
-            with self._lock:
-                self._drop_locked(subscriptions)
-        finally:
-            shield.leave()
-
-    def _drop_locked(self, subscriptions: Sequence[ResultSubscription]) -> None:
         unwatched_ids: list[str] = []
-        for subscription in subscriptions:
-            waiting = self._subscriptions.get(subscription.id)
-            if waiting is None or subscription not in waiting:
-                continue
-            waiting.remove(subscription)
-            if not waiting:
-                unwatched_ids.append(subscription.id)
-                del self._subscriptions[subscription.id]
-                self._last.pop(subscription.id, None)
-        if unwatched_ids and self._watch is not None:
-            self._watch.discard(unwatched_ids)
+        with self._lock:
+            for subscription in subscriptions:
+                waiting = self._subscriptions.get(subscription.id)
+                if waiting is None or subscription not in waiting:
+                    continue
+                waiting.remove(subscription)
+                if not waiting:
+                    unwatched_ids.append(subscription.id)
+                    del self._subscriptions[subscription.id]
+                    self._last.pop(subscription.id, None)
+            if unwatched_ids and self._watch is not None:
+                self._watch.discard(unwatched_ids)
 
     def close(self) -> None:
         """Fail all subscriptions with BackendUnavailable and stop the thread. A later `add` starts a new one."""
