@@ -41,7 +41,7 @@ from celeriac._core.wire.headers import aware, parse_header_datetime
 from celeriac._core.wire.records import ResultMeta
 from celeriac._state import get_current_app
 from celeriac.result.base import ResultBase, rebuild_result
-from celeriac.result.callbacks import ResultCallbacks, call_when_ended
+from celeriac.result.callbacks import call_when_ended
 from celeriac.result.chord_errors import watch_header
 from celeriac.result.diagnosis import Diagnosis
 from celeriac.result.graph import ResultGraph
@@ -399,7 +399,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             RuntimeError: The task is in a batch that has not been sent.
         """
         self.check_sent()
-        call_when_ended(self.app, (self,), ResultCallbacks(self, callback, on_error, weak))
+        call_when_ended(self.app, self, (self,), callback, on_error, weak)
 
     def _wait(
         self,

@@ -35,37 +35,6 @@ class SingleResult(Protocol):
         ...
 
 
-class ResultCallbacks:
-    """The callbacks of one `then` call: one receives the finished result, the other the first exception."""
-
-    def __init__(
-        self,
-        handle: ResultHandle,
-        callback: Callable[[Any], object],
-        on_error: Callable[[BaseException], object] | None,
-        weak: bool,
-    ) -> None:
-        if not callable(callback):
-            raise TypeError(f"then() needs a callable, got {callback!r}")
-        self._handle = handle
-        self._callback = _weak_callback(callback) if weak else callback
-        self._on_error = _weak_callback(on_error) if weak and on_error is not None else on_error
-
-    def ended(self, metas: Sequence[ResultMeta]) -> None:
-        """Call the callback that matches the outcomes of the finished tasks."""
-        failed = next((meta for meta in metas if meta.status in PROPAGATE_STATES), None)
-        if failed is not None and self._on_error is not None:
-            self._on_error(rebuild_error(failed))
-        else:
-            self._callback(self._handle)
-
-    def on_read_error(self, error: BaseException) -> None:
-        """Pass an error from reading the results to `on_error`, or raise it if there is none."""
-        if self._on_error is None:
-            raise error
-        self._on_error(error)
-
-
 def _weak_callback(function: Callable[[Any], object]) -> Callable[[Any], object]:
     find = weakref.WeakMethod(function) if isinstance(function, MethodType) else weakref.ref(function)
 
@@ -76,8 +45,26 @@ def _weak_callback(function: Callable[[Any], object]) -> Callable[[Any], object]
     return call
 
 
-def call_when_ended(app: AppLike, leaves: Sequence[SingleResult], callbacks: ResultCallbacks) -> None:
-    """Run the callbacks when all tasks have finished: on the running event loop if any, else on the listener thread."""
+def call_when_ended(
+    app: AppLike,
+    handle: ResultHandle,
+    leaves: Sequence[SingleResult],
+    callback: Callable[[Any], object],
+    on_error: Callable[[BaseException], object] | None,
+    weak: bool,
+) -> None:
+    """Implement `then` for `handle`, which consists of `leaves`.
+
+    When all tasks have finished, `on_error` gets the first exception, or else `callback` gets the handle. They run on
+    the running event loop if there is one, and otherwise on the listener thread. An error from reading the results
+    also goes to `on_error`, and is raised there if that is None.
+    """
+    if not callable(callback):
+        raise TypeError(f"then() needs a callable, got {callback!r}")
+    if weak:
+        callback = _weak_callback(callback)
+        on_error = None if on_error is None else _weak_callback(on_error)
+
     loop = running_loop()
     metas = {leaf.id: meta for leaf in leaves if (meta := leaf.known()) is not None}
     missing = {leaf.id for leaf in leaves} - metas.keys()
@@ -95,7 +82,9 @@ def call_when_ended(app: AppLike, leaves: Sequence[SingleResult], callbacks: Res
         if record is None or error is not None:
             missing.clear()
             assert error is not None
-            callbacks.on_read_error(error)
+            if on_error is None:
+                raise error
+            on_error(error)
             return
 
         missing.discard(record.id)
@@ -105,7 +94,12 @@ def call_when_ended(app: AppLike, leaves: Sequence[SingleResult], callbacks: Res
     def end() -> None:
         for leaf in leaves:
             leaf.cache_final(metas[leaf.id])
-        callbacks.ended([metas[leaf.id] for leaf in leaves])
+
+        failed = next((metas[leaf.id] for leaf in leaves if metas[leaf.id].status in PROPAGATE_STATES), None)
+        if failed is not None and on_error is not None:
+            on_error(rebuild_error(failed))
+        else:
+            callback(handle)
 
     if missing:
         app._celeriac.result_consumer.listener.add([ResultSubscription(task_id, loop, arrived) for task_id in missing])

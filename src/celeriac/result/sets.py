@@ -19,7 +19,7 @@ from celeriac._core.wire.records import ResultMeta
 from celeriac._state import get_current_app
 from celeriac.result.async_result import AsyncResult, R_co
 from celeriac.result.base import ResultBase
-from celeriac.result.callbacks import ResultCallbacks, call_when_ended
+from celeriac.result.callbacks import call_when_ended
 from celeriac.result.chord_errors import watch_header
 from celeriac.result.in_tasks import assert_will_not_block
 from celeriac.result.outcomes import as_dict
@@ -464,7 +464,7 @@ class ResultSet(ResultBase, Generic[R_co]):
         """
         leaves = self.leaves()
         self.check_sent()
-        call_when_ended(self.app, leaves, ResultCallbacks(self, callback, on_error, weak))
+        call_when_ended(self.app, self, leaves, callback, on_error, weak)
 
     # forgetting and revoking
 
