@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable, Sequence
-from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -183,14 +182,13 @@ class BlobOffloader:
 
 def _decode_reference(encoded: bytes) -> BlobReference:
     try:
-        reference: Any = msgspec.json.decode(encoded, type=BlobReference)
+        reference = msgspec.json.decode(encoded, type=BlobReference)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as exc:
         raise DecodeError(f"the reference to a large body cannot be read: {exc}") from None
     blob = reference.blob
     if len(blob) != _KEY_CHARS or not set(blob) <= set("0123456789abcdef") or (reference.keep_s or 1) < 1:
         raise DecodeError(f"{blob[:_KEY_CHARS]!r} is not a valid reference to a large body")
-    typed_reference: BlobReference = reference
-    return typed_reference
+    return reference
 
 
 def blob_bytes_min(conf: Settings) -> int | None:

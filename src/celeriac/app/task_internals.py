@@ -430,7 +430,7 @@ class TaskInternals:
             if not self._has_checked_backoff:
                 self._has_checked_backoff = True
                 warn_of_unused_backoff(self.task)
-            resolved = resolve_options(self.task, app)
+            resolved = resolve_options(app, self.task.name, self.task)
             self._resolved = resolved
         return resolved
 

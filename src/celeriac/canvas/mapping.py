@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial, partialmethod
-from typing import Any, ClassVar, NoReturn, Protocol, TypeVar, cast
+from typing import Any, ClassVar, NoReturn, TypeVar, cast
 
 from celeriac._client.options import TaskOptions
 from celeriac._core.model.errors import DecodeError
@@ -377,16 +377,8 @@ def as_expression(signature: object) -> Expression:
     return REPAIR_HOOKS[0](signature, error)
 
 
-class _MakesSignatures(Protocol):
-    """A task, as `signature_if_task` uses it."""
-
-    def s(self) -> ExpressionMapping:
-        """Create a signature without arguments."""
-        ...
-
-
 def signature_if_task(part: Any) -> Any:
     """Return ``part.s()`` for a task, or a proxy of one, and anything else unchanged."""
     if isinstance(part, dict) or not isinstance(part, TaskOptions):
         return part
-    return cast("_MakesSignatures", part).s()
+    return cast("Any", part).s()

@@ -108,7 +108,7 @@ def send_expression(
         check_errbacks(app, leaf.errlinks)
         if leaf.task in MAP_TASKS:
             check_maps(app, leaf)
-        return send_leaf(app, SendCall(leaf), args, kwargs, without(options, "link", "link_error"))
+        return _send_leaf(app, leaf, args, kwargs, without(options, "link", "link_error"))
 
     if app.conf.derived(_workflow_settings).always_eager:
         return apply_expression(expression, app, args, kwargs, options)
@@ -434,12 +434,11 @@ def check_expression_options(expression: Expression, app: AppLike) -> bool:
     return has_chords
 
 
-def send_leaf(
-    app: AppLike, send: SendCall, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+def _send_leaf(
+    app: AppLike, leaf: Leaf, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> AsyncResult[Any]:
     """Merge arguments and options into a single call and send it, through its task object if that is registered."""
-    leaf = send.leaf
-    chosen = merge_expression_options(options_of(send), options)
+    chosen = merge_expression_options(options_of(SendCall(leaf)), options)
     if not leaf.immutable:
         args = (*args, *leaf.args)
         kwargs = {**leaf.kwargs, **kwargs}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -13,7 +13,7 @@ from celeriac._client.protocols import AppLike
 from celeriac._client.served_tasks import declared_fair_lane
 from celeriac._core.execution.chords import tree_of
 from celeriac._core.model.marks.internal_tasks import ServedTask
-from celeriac._core.model.workflows.canvas import Expression, Leaf, parts_of
+from celeriac._core.model.workflows.canvas import Leaf, tasks_of
 from celeriac._core.model.workflows.chords import UNLOCK_TASK, SharedForm
 from celeriac._core.rules.workflow.start import BeginChord, SendCall, StartAction, counted_tasks, header_handle
 from celeriac._core.wire.signatures import plain
@@ -38,12 +38,9 @@ def _shares_chords(conf: Settings) -> bool:
 
 def share_chords(app: AppLike, actions: Iterable[StartAction]) -> Iterable[StartAction]:
     """Return the start actions, with each chord in the app's `shared_form` if Celery could complete it."""
-    return _shared_actions(app, actions) if app.conf.derived(_shares_chords) else actions
-
-
-def _shared_actions(app: AppLike, actions: Iterable[StartAction]) -> Iterator[StartAction]:
-    for action in actions:
-        yield _shared_start(app, action) if isinstance(action, BeginChord) else action
+    if not app.conf.derived(_shares_chords):
+        return actions
+    return (_shared_start(app, action) if isinstance(action, BeginChord) else action for action in actions)
 
 
 def _shared_start(app: AppLike, chord: BeginChord) -> StartAction:
@@ -72,8 +69,8 @@ def _ignores_result(app: AppLike, task: Leaf) -> bool:
 
 def _unlock_options(app: AppLike, chord: BeginChord) -> dict[str, object]:
     """Schedule the polling task like the body, and encode it like the header, whose messages also contain the body."""
-    member = next(_tasks_of(chord.members[0]))
-    body = next(_tasks_of(chord.body), member)
+    member = tasks_of(chord.members[0])[0]
+    body = next(iter(tasks_of(chord.body)), member)
     own_route = {name: value for name, value in body.options.items() if name in ROUTE_OPTIONS}
     args = body.args if body.immutable else ([], *body.args)
     lane = declared_fair_lane(resolve_options_by_name(app, body.task).policy, args, body.kwargs)
@@ -86,10 +83,3 @@ def _unlock_options(app: AppLike, chord: BeginChord) -> dict[str, object]:
         "countdown": app.conf["result_chord_retry_interval"],
         "argsrepr": f"({chord.group_id!r}, ...)",  # the body may have hidden arguments
     }
-
-
-def _tasks_of(expression: Expression) -> Iterator[Leaf]:
-    if isinstance(expression, Leaf):
-        yield expression
-    for part in parts_of(expression):
-        yield from _tasks_of(part)

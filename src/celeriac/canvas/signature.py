@@ -39,7 +39,7 @@ from celeriac._core.model.workflows.canvas import (
     set_immutable,
 )
 from celeriac._core.rules.workflow.build import concatenate, keeps_own_id
-from celeriac._core.rules.workflow.start import NewId, freeze
+from celeriac._core.rules.workflow.start import freeze
 from celeriac._core.wire.signatures import KEYS
 from celeriac._settings.adapters import broker_url
 from celeriac._state import get_current_app
@@ -489,11 +489,10 @@ class Signature(ExpressionMapping, Generic[R_co]):
             "group_index": group_index,
         }
 
-        make: NewId = new_id
         expression = apply_partial(
             self.expression, options={name: value for name, value in position.items() if value is not None}
         )
-        self.set_expression(freeze(expression, make, None if keeps_own_id(expression) else _id))
+        self.set_expression(freeze(expression, new_id, None if keeps_own_id(expression) else _id))
 
         if isinstance(expression, Group):
             self.linked_sources = ()  # as in Celery, a frozen group has copies of its members

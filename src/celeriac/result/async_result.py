@@ -738,17 +738,12 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
     def as_list(self) -> list[str]:
         """Return the ids of this task and its parents."""
-        lineage, before = self._lineage()
-        return [*(result.id for result in lineage), *(() if before is None else before.as_list())]
-
-    def _lineage(self) -> tuple[list[AsyncResult[Any]], ResultBase | None]:
-        """Return this result and its single-task parents, nearest first, and the group before them if there is one."""
-        lineage: list[AsyncResult[Any]] = [self]
+        ids = [self.id]
         for parent in self.parents():
             if not isinstance(parent, AsyncResult):
-                return lineage, parent
-            lineage.append(parent)
-        return lineage, None
+                return [*ids, *parent.as_list()]
+            ids.append(parent.id)
+        return ids
 
     def leaves(self) -> list[AsyncResult[Any]]:
         """Return a list that contains only this result."""

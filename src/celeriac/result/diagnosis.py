@@ -30,6 +30,7 @@ from celeriac._core.limits.lanes import is_kept_lane
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.marks.durable import COPY_BYTES
 from celeriac._core.model.marks.equal_calls import STAMP_PROPERTY, WAITING_BYTES
+from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 from celeriac._core.model.marks.unfit import UNFIT_BYTES
 from celeriac._core.model.message import (
     CountLimits,
@@ -145,7 +146,7 @@ def ask_workers(
 ) -> tuple[dict[str, Any], bool]:
     """Return the workers' answers by node name, and whether all have answered. Pickled replies are not read."""
     from celeriac._client.control import make_control_channel
-    from celeriac._core.control.client import ControlChannel, request_replies  # few programs use remote control
+    from celeriac._core.control.client import request_replies  # few programs use remote control
     from celeriac._core.control.messages import Request
 
     if broker.bus is None or not app.conf["worker_enable_remote_control"]:
@@ -156,7 +157,7 @@ def ask_workers(
     if not accept:
         return {}, False
 
-    channel = ControlChannel(broker.bus, default_channel.clock, default_channel.name, accept)
+    channel = replace(default_channel, accept=accept)
     answers = request_replies(channel, Request(command, arguments, destination), timeout_s)
     for reply in answers.replies:
         hide_in_answer(app, command, reply.answer)
@@ -215,7 +216,7 @@ def steps_after(app: AppLike, message: Message) -> Sequence[WorkflowStep]:
 
 def _tasks_called_by(app: AppLike, message: Message) -> set[str]:
     """Return the task of a message and, for a map, the task that it applies."""
-    if message.task in {"celery.map", "celery.starmap"}:
+    if message.task in MAP_TASKS:
         with suppress(CeleriacError, KeyError, TypeError):  # it cannot be read safely, or is malformed
             return {message.task, decode_request(message, data_formats(app)).kwargs["task"]["task"]}
     return {message.task}
