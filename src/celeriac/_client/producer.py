@@ -505,12 +505,8 @@ class MessageProducer:
         self._publish(list(messages), retries)
         _call_all(on_published)
 
-    def send_now(self, message: Message, retries: PublishRetries) -> None:
-        """Publish a message at once, even inside a batch, and always confirmed. Raises as `send` does."""
-        self.send_many_now([message], retries)
-
-    def send_many_now(self, messages: Sequence[Message], retries: PublishRetries) -> None:
-        """Publish one or more messages together, as `send_now` does."""
+    def send_now(self, messages: Sequence[Message], retries: PublishRetries) -> None:
+        """Publish one or more messages at once, even inside a batch, and always confirmed. Raises as `send` does."""
         if send_target_of(self._own_batch(), self._savepoint()) in _TRANSACTIONAL:
             raise BrokerRejected(
                 f"transaction: {messages[0].task} has to be published at once, which a rollback cannot undo; do this "

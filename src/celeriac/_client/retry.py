@@ -282,7 +282,7 @@ def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: 
             "to another broker; leave the option out"
         )
 
-    producer.send_now(message, task._celeriac.resolved().retries)
+    producer.send_now([message], task._celeriac.resolved().retries)
 
 
 def _without_repeats(

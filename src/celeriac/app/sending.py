@@ -206,7 +206,7 @@ def _send_compared(
 
     # Other calls are going to be dropped in favour of this one, so it must not be lost. `send_now` always waits until
     # the broker has confirmed the message.
-    publish = partial(producer.send_now, message, encoded.retries)
+    publish = partial(producer.send_now, [message], encoded.retries)
     if uniqueness is not None and key is not None:
         first_id = send_once(app, key, uniqueness, encoded, publish, last_end=order.last_end)
     else:
