@@ -145,19 +145,14 @@ def with_durable_id(app: AppLike, member: Leaf, caller: Caller) -> Leaf:
     return replace(member, options={**member.options, "task_id": new_id()})
 
 
-def _options_like(task: TaskLike, fields: RequestFields) -> dict[str, Any]:
-    """Return the options that give a ``celery.notify`` message the caller's queue, serializer, pool and priority."""
-    return {
+def _with_notification(expression: Expression, task: TaskLike, fields: RequestFields, caller: Caller) -> Expression:
+    # The ``celery.notify`` message gets the caller's queue, serializer, pool and priority.
+    headers = as_served(task._celeriac.policy, fields).as_headers()
+    options = {
         "queue": fields.queue,
         "serializer": by_content_type(fields.content_type).name,
-        "headers": as_served(task._celeriac.policy, fields).as_headers(),
+        "headers": {**headers, CALLER_HEADER: [*caller], STORE_HEADER: store_digest(task.app)},
     }
-
-
-def _with_notification(expression: Expression, task: TaskLike, fields: RequestFields, caller: Caller) -> Expression:
-    options = _options_like(task, fields)
-    options["headers"][CALLER_HEADER] = [*caller]
-    options["headers"][STORE_HEADER] = store_digest(task.app)
     on_success = Leaf(NOTIFY_TASK, options=options)
     # Our workers report a failure when they skip the last task. Celery's need an error callback.
     on_failure = Leaf(NOTIFY_TASK, kwargs={"has_failed": True}, options=options)

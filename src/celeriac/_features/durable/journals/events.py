@@ -134,12 +134,8 @@ def _message_id(task_id: str, serial: int) -> str:
 
 def _queue_of(app: AppLike, task: str | None) -> str:
     """Return the queue that a task is routed to. The workers of that queue support durable tasks."""
-    registered_task = None if task is None else app.tasks.get(task)
-    if registered_task is None:
-        options = resolve_options_by_name(app, task or NOTIFY_TASK)
-    else:
-        options = registered_task._celeriac.resolved()
-    return options.send.router.address_of(options.send.options).queue
+    send = resolve_options_by_name(app, task or NOTIFY_TASK).send
+    return send.router.address_of(send.options).queue
 
 
 def deliver_event(app: AppLike, event_text: str) -> None:

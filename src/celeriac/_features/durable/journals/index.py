@@ -98,17 +98,14 @@ def scan_index(
     return entries
 
 
-def read_journals(
-    app: AppLike, entries: Sequence[IndexEntry], unreadable: set[str] | None = None
-) -> dict[bytes, StoredJournal]:
+def read_journals(app: AppLike, entries: Sequence[IndexEntry], unreadable: set[str]) -> dict[bytes, StoredJournal]:
     """Return the journals of the unfinished tasks by key, and remove the other entries. Raises like `scan_index`.
 
     `unreadable` receives the ids of the journals that exist, but cannot be read.
     """
     # A journal that cannot be read, such as one that another app has encrypted, may be unfinished. Its entry is kept.
-    unreadable_ids = set[str]() if unreadable is None else unreadable
-    journals = _unfinished_journals(app, entries, unreadable_ids)
-    stale_entries = [entry for entry in entries if entry.key not in journals and entry.task_id not in unreadable_ids]
+    journals = unfinished_journals(app, entries, unreadable)
+    stale_entries = [entry for entry in entries if entry.key not in journals and entry.task_id not in unreadable]
     if stale_entries:
         with suppress(BackendError):  # the store may be read-only for this process
             _required_index(app).write_sorted({}, delete=[entry.key for entry in stale_entries])
@@ -118,16 +115,12 @@ def read_journals(
     return journals
 
 
-def unfinished_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
-    """Like `read_journals`, without a write."""
-    return _unfinished_journals(app, entries, set())
-
-
-def _unfinished_journals(
-    app: AppLike, entries: Sequence[IndexEntry], unreadable: set[str]
+def unfinished_journals(
+    app: AppLike, entries: Sequence[IndexEntry], unreadable: set[str] | None = None
 ) -> dict[bytes, StoredJournal]:
+    """Like `read_journals`, without a write."""
     keys = {entry.key for entry in entries}
-    journals = journals_of(app, [*{entry.task_id for entry in entries}], unreadable)
+    journals = journals_of(app, [*{entry.task_id for entry in entries}], set() if unreadable is None else unreadable)
     journals_by_key = {index_key(stored): stored for stored in journals if stored.journal.is_unfinished}
     return {key: stored for key, stored in journals_by_key.items() if key in keys}
 
