@@ -378,6 +378,3 @@ class LoopCall(_Work):
         must_stop = await self._is_cancelled() or self.run.should_pause
         running_keys.add(self.key)
         return must_stop
-
-    def _value_of(self, step: RecordedStep) -> None:
-        del step

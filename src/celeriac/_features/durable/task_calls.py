@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from itertools import islice, zip_longest
-from typing import Any, NoReturn, cast
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -118,7 +118,9 @@ class TaskCall(WaitCall):
         if progress.stopping_since is not None:
             # The members have been revoked already. The call ends once they have stopped.
             if not await self._have_stopped(sent_call, [*pending_members, *errors]):
-                await self._poll_later(progress.stopping_since)
+                now = self.run.now()
+                poll_at = now + poll_delay_s(now - progress.stopping_since)
+                await self.run.suspend(self._driver, Suspension("call", self.key, poll_at))
             await self._record("cancelled" if is_cancelled else "timeout")
         elif not pending_members and not errors:  # even after a revocation, so that the body knows what it has to undo
             await self._record_values(outcomes, errors)
@@ -445,12 +447,6 @@ class TaskCall(WaitCall):
 
         check = partial(have_stopped, self._app, self.run.fields, _task_ids_of(sent_call, members), self._ancestor())
         return bool(await self._driver.do_io(partial(self._writer.use_store, check)))
-
-    async def _poll_later(self, since_at: float, until_at: float | None = None) -> NoReturn:
-        """Suspend the task until it is time to look again at members that have been stopping since `since_at`."""
-        now = self.run.now()
-        poll_at = now + poll_delay_s(now - since_at)
-        await self.run.suspend(self._driver, Suspension("call", self.key, min(poll_at, until_at or poll_at)))
 
     async def _record_values(self, outcomes: Sequence[MemberOutcome | None], errors: Mapping[int, Exception]) -> None:
         values = [self._writer.decode(self.key, outcome.payload) for outcome in outcomes if outcome is not None]
