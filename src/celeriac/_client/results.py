@@ -332,6 +332,14 @@ class ResultConsumer:
         record = self.read(task_id)
         return PENDING if record is None else record.state
 
+    def read_shared_state(self, task_id: str) -> str | None:
+        """Return the state in a task's record, or None if it has none. So it is if only senders can read results."""
+        facts = self.facts()
+        if facts is None or facts.addressed:
+            return None
+        (record,) = self.read_many([task_id])
+        return None if record is None else record.state
+
     def read_many(self, ids: Sequence[str], timeout_s: float | None = None) -> Sequence[Record | None]:
         """Return the current record of each task, as `read` does, with one request."""
         if timeout_s is not None and timeout_s < _WAIT_S_MAX:
