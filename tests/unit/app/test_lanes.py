@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import Celeriac, Limit, chord, group
-from celeriac._client.lanes import with_retry_lane
+from celeriac._client.lanes import with_lane, with_retry_lane
 from celeriac._client.served_tasks import as_served
 from celeriac._core.limits.lanes import FAIR, LANE_HEADER, ORDER, kept_lane, keyed_lane, limit_lane
 from celeriac._core.model.calls.call import Call, RequestFields
@@ -25,6 +25,7 @@ from celeriac.testing import Sandbox, start_worker
 
 SEVEN = keyed_lane(ORDER, {"account": 7}, b"")
 ANN = keyed_lane(FAIR, {"account": "ann"}, b"")
+BOB = keyed_lane(FAIR, {"account": "bob"}, b"")
 
 
 class Plan(enum.Enum):
@@ -374,6 +375,7 @@ def test_a_durable_task_cannot_be_ordered_by_an_option_of_the_call(app, sandbox)
         ({"fair_by": "account"}, {}, True),
         ({"max_concurrency": 1, "limit_by": "account"}, {}, True),
         ({"limits": [Limit("bank", max_concurrency=1, by="account")]}, {"fair_key": "ann"}, False),
+        ({"limits": [Limit("bank", max_concurrency=1, by="account")]}, {"order_key": "ann"}, False),
     ],
 )
 def test_the_lane_of_a_retry_with_other_arguments(app, sandbox, options, call_options, follows_arguments):
@@ -395,6 +397,34 @@ def test_a_retry_leaves_the_kept_lane_for_that_of_its_sender(app):
     assert with_retry_lane(policy, call, kept_lane("post")).lane == ANN
 
 
+def test_a_retry_from_the_kept_lane_follows_its_arguments_too(app):
+    policy = app.task(name="post", fair_by="account", shared=False)(echo)._celeriac.policy
+    call = Call(id="1", task="post", queue="celery", args=("bob",), headers={LANE_HEADER: ANN})
+    assert with_retry_lane(policy, call, kept_lane("post")).lane == BOB
+
+
+def test_the_retry_of_an_ordered_task_whose_message_had_no_lane_gets_that_of_its_arguments(app):
+    policy = app.task(name="post", ordered_by="account", shared=False)(echo)._celeriac.policy
+    retry = with_retry_lane(policy, Call(id="1", task="post", queue="celery", args=(7,)), "")
+    assert (retry.lane, retry.ordered) == (SEVEN, True)
+
+
+def test_a_retry_stays_in_the_lane_of_a_limit_without_a_key(app):
+    policy = app.task(name="post", max_concurrency=1, shared=False)(echo)._celeriac.policy
+    lane = limit_lane("post", "")
+    assert with_retry_lane(policy, Call(id="1", task="post", queue="celery", args=(7,)), lane).lane == lane
+
+
+def test_a_new_call_is_refused_while_the_secret_cannot_be_read(app):
+    def read_secret():
+        raise BrokerUnavailable("the state store is down")
+
+    policy = app.task(name="post", fair_by="account", shared=False)(echo)._celeriac.policy
+    policy = replace(policy, lane=replace(policy.lane, read_secret=read_secret))
+    with pytest.raises(BrokerUnavailable):
+        with_lane(app, policy, Call(id="1", task="post", queue="celery", args=("bob",)), {}, is_sent=True)
+
+
 def test_a_retry_stays_in_its_lane_while_the_secret_cannot_be_read(app):
     def read_secret():
         raise BrokerUnavailable("the state store is down")
@@ -413,8 +443,13 @@ def test_an_ordered_retry_that_will_expire_is_due_after_its_expiry_even_by_a_slo
 
 @pytest.mark.parametrize(
     ("lane", "headers", "account"),
-    [(ANN, {}, "bob"), (limit_lane("post", ""), {LANE_HEADER: ANN}, "bob"), ("", {}, "ann")],
-    ids=["message", "header", "arguments"],
+    [
+        (ANN, {}, "bob"),
+        (ANN, {LANE_HEADER: BOB}, "bob"),
+        (limit_lane("post", ""), {LANE_HEADER: ANN}, "bob"),
+        ("", {}, "ann"),
+    ],
+    ids=["message", "message before header", "header", "arguments"],
 )
 def test_where_the_fair_lane_of_a_served_task_comes_from(app, lane, headers, account):
     policy = app.task(name="post", fair_by="account", shared=False)(echo)._celeriac.policy
