@@ -455,3 +455,9 @@ def test_where_the_fair_lane_of_a_served_task_comes_from(app, lane, headers, acc
     policy = app.task(name="post", fair_by="account", shared=False)(echo)._celeriac.policy
     fields = RequestFields(id="1", task="post", queue="celery", args=(account,), lane=lane, headers=headers)
     assert as_served(policy, fields).fair_lane == ANN
+
+
+def test_the_ordered_lane_of_a_served_task_is_not_its_fair_lane(app):
+    policy = app.task(name="post", ordered_by="account", shared=False)(echo)._celeriac.policy
+    fields = RequestFields(id="1", task="post", queue="celery", args=(7,), lane=SEVEN, headers={LANE_HEADER: SEVEN})
+    assert as_served(policy, fields).fair_lane == ""
