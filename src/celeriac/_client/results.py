@@ -333,7 +333,7 @@ class ResultConsumer:
         return PENDING if record is None else record.state
 
     def read_shared_state(self, task_id: str) -> str | None:
-        """Return the state in a task's record, or None if it has none. So it is if only senders can read results."""
+        """Return the state in a task's record, or None if there is no record or only its sender can read it."""
         facts = self.facts()
         if facts is None or facts.addressed:
             return None

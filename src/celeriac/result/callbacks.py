@@ -57,7 +57,7 @@ def call_when_ended(
 
     When all tasks have finished, `on_error` gets the first exception, or else `callback` gets the handle. They run on
     the running event loop if there is one, and otherwise on the listener thread. An error from reading the results
-    also goes to `on_error`, and is raised there if that is None.
+    also goes to `on_error`, or is raised if that is None.
     """
     if not callable(callback):
         raise TypeError(f"then() needs a callable, got {callback!r}")
