@@ -48,7 +48,6 @@ from celeriac._core.model.message import Message, confirmed
 from celeriac._core.model.ports import Broker, ImplicitTransactions, PendingChanges
 from celeriac._core.model.runs.context import TASK_SCOPED
 from celeriac._core.model.runs.shield import shields
-from celeriac._core.model.stores.blobs import PublishTarget
 from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.runtime.alchemy import is_asynchronous, unscoped
 from celeriac._core.runtime.django_threads import on_query_thread, uses_django
@@ -288,9 +287,7 @@ class BatchBlock:
         """For each entry into the block, its batch and context token, or None if it has joined an outer batch."""
 
     def _end(self, error: object) -> Batch | None:
-        """Leave the block, and return the batch to publish. Return None if the block has raised or joined an outer
-        batch.
-        """
+        """Leave the block, and return the batch to publish, or None if the block has raised or joined an outer one."""
         entered = self._entered.pop()
         if entered is None:
             return None
@@ -316,18 +313,6 @@ class BatchBlock:
         batch = self._end(error)
         if batch is not None:
             await self._sender.asend_batch(batch)
-
-
-class BlobOffloadingBroker:
-    """A broker wrapper that moves large bodies to the blob store before publishing."""
-
-    def __init__(self, broker: Broker, offload_bodies: Callable[[Sequence[Message]], Sequence[Message]]) -> None:
-        self._broker = broker
-        self._offload_bodies = offload_bodies
-
-    def publish(self, messages: Sequence[Message]) -> None:
-        """Publish as `Broker.publish` does. Also raises BackendUnavailable if the blob store cannot be reached."""
-        self._broker.publish(self._offload_bodies(messages))
 
 
 class MessageProducer:
@@ -520,12 +505,8 @@ class MessageProducer:
         self._publish(list(messages), retries)
         _call_all(on_published)
 
-    def send_now(self, message: Message, retries: PublishRetries) -> None:
-        """Publish a message at once, even inside a batch, and always confirmed. Raises as `send` does."""
-        self.send_many_now([message], retries)
-
-    def send_many_now(self, messages: Sequence[Message], retries: PublishRetries) -> None:
-        """Publish one or more messages together, as `send_now` does."""
+    def send_now(self, messages: Sequence[Message], retries: PublishRetries) -> None:
+        """Publish one or more messages at once, even inside a batch, and always confirmed. Raises as `send` does."""
         if send_target_of(self._own_batch(), self._savepoint()) in _TRANSACTIONAL:
             raise BrokerRejected(
                 f"transaction: {messages[0].task} has to be published at once, which a rollback cannot undo; do this "
@@ -631,7 +612,7 @@ class MessageProducer:
 
         with self._lock:
             if self._async_producer is None:
-                self._async_producer = AsyncProducer(self._prepare_target, self._notify_sent)
+                self._async_producer = AsyncProducer(self._publish_once, self._notify_sent)
             return self._async_producer
 
     def is_unsent(self, task_ids: Collection[str]) -> bool:
@@ -752,20 +733,20 @@ class MessageProducer:
         shield = shields.mine
         shield.enter()
         try:
-            self._prepare_target().publish(messages)
+            self._publish_once(messages)
         finally:
             shield.leave()
         self._notify_sent(messages)
 
-    def _prepare_target(self) -> PublishTarget:
-        """Open the broker, run `on_sending` and return the publish target.
+    def _publish_once(self, messages: Sequence[Message]) -> None:
+        """Open the broker, run `on_sending`, move large bodies to the blob store, and publish.
 
-        Raises as `checked_broker` does, or BackendUnavailable.
+        Raises as `checked_broker` and `Broker.publish` do, or BackendUnavailable.
         """
         broker = self.checked_broker()
         if self.on_sending is not None:
             self.on_sending()
-        return broker if self.offload_bodies is None else BlobOffloadingBroker(broker, self.offload_bodies)
+        broker.publish(messages if self.offload_bodies is None else self.offload_bodies(messages))
 
     def _notify_sent(self, messages: Sequence[Message]) -> None:
         if self.on_sent is not None:
@@ -774,8 +755,9 @@ class MessageProducer:
     def _retry_publish(
         self, messages: list[Message], retries: PublishRetries, error: BaseException, began_at: float
     ) -> None:
-        """Repeat a publish that has failed with `error`, while the policy allows it and time is left. Then raise the
-        last error.
+        """Repeat a publish that has failed with `error`, while the policy allows it and time is left.
+
+        Then raise the last error.
         """
         retry = 0
         attempted_at = began_at

@@ -41,7 +41,7 @@ from celeriac._core.wire.headers import aware, parse_header_datetime
 from celeriac._core.wire.records import ResultMeta
 from celeriac._state import get_current_app
 from celeriac.result.base import ResultBase, rebuild_result
-from celeriac.result.callbacks import ResultCallbacks, call_when_ended
+from celeriac.result.callbacks import call_when_ended
 from celeriac.result.chord_errors import watch_header
 from celeriac.result.diagnosis import Diagnosis
 from celeriac.result.graph import ResultGraph
@@ -399,7 +399,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             RuntimeError: The task is in a batch that has not been sent.
         """
         self.check_sent()
-        call_when_ended(self.app, (self,), ResultCallbacks(self, callback, on_error, weak))
+        call_when_ended(self.app, self, (self,), callback, on_error, weak)
 
     def _wait(
         self,
@@ -738,17 +738,12 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
     def as_list(self) -> list[str]:
         """Return the ids of this task and its parents."""
-        lineage, before = self._lineage()
-        return [*(result.id for result in lineage), *(() if before is None else before.as_list())]
-
-    def _lineage(self) -> tuple[list[AsyncResult[Any]], ResultBase | None]:
-        """Return this result and its single-task parents, nearest first, and the group before them if there is one."""
-        lineage: list[AsyncResult[Any]] = [self]
+        ids = [self.id]
         for parent in self.parents():
             if not isinstance(parent, AsyncResult):
-                return lineage, parent
-            lineage.append(parent)
-        return lineage, None
+                return [*ids, *parent.as_list()]
+            ids.append(parent.id)
+        return ids
 
     def leaves(self) -> list[AsyncResult[Any]]:
         """Return a list that contains only this result."""
