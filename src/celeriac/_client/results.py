@@ -255,6 +255,11 @@ class ResultConsumer:
         """Return whether results are enabled. Does not connect."""
         return self._unopened() is not None
 
+    def shares_results(self) -> bool:
+        """Return whether any process can read a result. An addressed backend sends it only to its caller."""
+        facts = self.facts()
+        return facts is not None and not facts.addressed
+
     def user_backend(self) -> object | None:
         """Return the instance of a backend class that is written for Celery, or None for any other backend."""
         backend = self._unopened()
@@ -334,8 +339,7 @@ class ResultConsumer:
 
     def read_shared_state(self, task_id: str) -> str | None:
         """Return the state in a task's record, or None if there is no record or only its sender can read it."""
-        facts = self.facts()
-        if facts is None or facts.addressed:
+        if not self.shares_results():
             return None
         (record,) = self.read_many([task_id])
         return None if record is None else record.state

@@ -93,7 +93,7 @@ from celeriac._core.rules.unfit import as_unfit
 from celeriac._core.wire.arguments import TaskModels, may_name_models
 from celeriac._core.wire.pydantic_option import with_pydantic_validation
 from celeriac._features.batches.task import check_batch_task
-from celeriac._features.equal_calls.unique import can_read_results, date_of
+from celeriac._features.equal_calls.unique import date_of
 from celeriac._settings.serializers import hidden_by_settings
 from celeriac.app.call_methods import warn_of_awaited_wrapper
 from celeriac.app.custom_call import CustomCall
@@ -861,7 +861,7 @@ class TaskInternals:
         """See `RunnableInternals.find_revoked`."""
         app = self.task.app
         with suppress(CeleriacError):  # a failed task must not run again for this
-            if can_read_results(app):
+            if app._celeriac.result_consumer.shares_results():
                 records = zip(task_ids, app._celeriac.result_consumer.read_many(task_ids), strict=True)
                 return {
                     task_id: date_of(app, record) or 0.0

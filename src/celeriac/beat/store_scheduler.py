@@ -638,8 +638,7 @@ class StoreScheduler(Scheduler):
         """
         results = self.app._celeriac.result_consumer
         with suppress(CeleriacError):  # the run then counts as unfinished, at most until its key expires
-            facts = results.facts()
-            return facts is not None and not facts.addressed and results.read_state(run_id) == REVOKED
+            return results.shares_results() and results.read_state(run_id) == REVOKED
         return False
 
     def _rewind(self, active: _Active, recorded: float, now: float) -> float:

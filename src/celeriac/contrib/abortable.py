@@ -94,11 +94,10 @@ class AbortableTask(Task[P, R], Generic[P, R]):
     ) -> None:
         """Delete the request to stop, so that a later call with this id runs. An override should call this method."""
         super().after_return(status, retval, task_id, args, kwargs, einfo)
-        facts = self.app._celeriac.result_consumer.facts()
-        # There is no request to delete without a result backend, or with an `addressed` one such as rpc://, which sends
-        # each result to its caller and stores none.
-        if facts is not None and not facts.addressed and not self.request.is_eager:
-            self.app._celeriac.result_consumer.backend().forget([_request_for(self.app, task_id).id])
+        results = self.app._celeriac.result_consumer
+        # There is no request to delete without a result backend, or with one such as rpc://, which stores nothing.
+        if results.shares_results() and not self.request.is_eager:
+            results.backend().forget([_request_for(self.app, task_id).id])
 
     def AsyncResult(self, task_id: str | UUID, **kwargs: Any) -> AbortableAsyncResult[R]:  # noqa: N802 - Celery's public name
         """Return the `AbortableAsyncResult` for `task_id`."""

@@ -221,9 +221,8 @@ class Connections:
         own = self.app._celeriac.result_consumer
         if self._allow_pickle:
             return own
-        facts = own.facts()
         # A backend that pushes results to their sender must be the app's own. It does not decode them.
-        if facts is None or facts.addressed or RUNS_CODE.isdisjoint(result_formats(self.app.conf).accepted):
+        if not own.shares_results() or RUNS_CODE.isdisjoint(result_formats(self.app.conf).accepted):
             return own
         return self._results_without_pickle
 
@@ -234,9 +233,7 @@ class Connections:
     def records(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the result records of tasks, with None where there is none or results are not stored."""
         results = self.results()
-        facts = results.facts()
-        are_stored = facts is not None and not facts.addressed
-        if are_stored and ids:
+        if results.shares_results() and ids:
             return results.read_many(ids)
         return [None] * len(ids)
 

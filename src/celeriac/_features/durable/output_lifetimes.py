@@ -32,8 +32,7 @@ def custom_state_of(task: TaskLike, task_id: str) -> Record | None:
     """Return the record of a task if it can be read, and has a custom state."""
     results = task._celeriac.result_app()._celeriac.result_consumer
     with suppress(BackendError):
-        facts = results.facts()
-        if facts is None or facts.addressed:
+        if not results.shares_results():
             return None
 
         record = results.read(task_id)

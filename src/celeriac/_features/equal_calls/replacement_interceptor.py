@@ -32,7 +32,6 @@ from celeriac._features.equal_calls import replacements
 from celeriac._features.equal_calls.gate import Lease, key_renewer
 from celeriac._features.equal_calls.replacements import ACTIVE, ACTIVE_KEY, End, WatchedReplacement
 from celeriac._features.equal_calls.rules import kept_s
-from celeriac._features.equal_calls.unique import can_read_results
 from celeriac.worker.child.interceptors import DeliveredCall, RunInterceptor
 
 log = logging.getLogger("celeriac.client")
@@ -168,7 +167,7 @@ class ReplacementInterceptor(RunInterceptor):
         ended = (min(self._started_at + runtime_s, self._app._celeriac.times.wall()), new_id())
         if state == states.REVOKED:
             return End(ended, "abandoned")
-        has_result = has_result and can_read_results(self._app)
+        has_result = has_result and self._app._celeriac.result_consumer.shares_results()
         return End(ended, "succeeded" if state == states.SUCCESS else "failed", has_result)
 
     def _drops(self, task_id: str, state: str) -> bool:

@@ -243,15 +243,9 @@ def _still_counts(app: AppLike, store: AtomicKvStore, rule: Uniqueness, task_id:
     return record is not None and record.state not in {PENDING, RETRY}
 
 
-def can_read_results(app: AppLike) -> bool:
-    """Return whether any process can read the result of a call, and not only its sender."""
-    facts = app._celeriac.result_consumer.facts()
-    return facts is not None and not facts.addressed
-
-
 def final_record(app: AppLike, task_id: str) -> Record | None:
     """Return the stored result of a call, if it is final and can be read."""
-    if not can_read_results(app):
+    if not app._celeriac.result_consumer.shares_results():
         return None
     (record,) = app._celeriac.result_consumer.backend().read([task_id])
     return record if record is not None and record.state in READY_STATES else None

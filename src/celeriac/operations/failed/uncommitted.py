@@ -59,9 +59,8 @@ def await_results(connections: Connections, letters: Sequence[DeadLetter]) -> No
     arrived after the reset would undo it.
     """
     store = connections.broker().failures
-    facts = connections.results().facts()
     is_in_state_store = store is not None and not store.is_in_broker
-    stores_results = facts is not None and not facts.addressed
+    stores_results = connections.results().shares_results()
     if not (is_in_state_store and stores_results):
         return
 
