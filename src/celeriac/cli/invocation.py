@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
 from celeriac._settings.sources import read_source, resolve
 from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
@@ -170,7 +171,7 @@ def load_tasks(app: Celeriac) -> list[str]:
             EXIT_SOFTWARE,
             user_traceback(exc),
         ) from exc
-    return sorted(name for name in registry if not name.startswith(("celery.", "celeriac.")))
+    return sorted(name for name in registry if not name.startswith(BUILT_IN_PREFIXES))
 
 
 def notice(invocation: Invocation, text: str) -> None:

@@ -33,6 +33,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from celeriac import __version__
 from celeriac._core.model.advice.extras import install_command
 from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured, OperationalError
+from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
 from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.monitoring.warning_channels import warning_channels
 from celeriac.app.base import Celeriac
@@ -217,7 +218,7 @@ def _describe_app(cluster: Cluster) -> dict[str, Any]:
         "keeps_failures": cluster.operations.servers.keeps_failures(),
         "can_pause": facts.pauses,
         "can_peek": facts.admin_sees_all and facts.peeks,
-        "task_names": sorted(name for name in app.tasks if not name.startswith(("celery.", "celeriac."))),
+        "task_names": sorted(name for name in app.tasks if not name.startswith(BUILT_IN_PREFIXES)),
     }
 
 

@@ -18,6 +18,7 @@ from celeriac._client.results import ResultConsumer
 from celeriac._core.control.messages import queue_of_task
 from celeriac._core.model.calls.hidden import ENCRYPTED_TEXT
 from celeriac._core.model.errors import BackendError, CeleriacError, ImproperlyConfigured
+from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
 from celeriac._core.model.message import DeadLetter, Depth, Record
 from celeriac._core.model.ports import Backend, Backlog, Broker, BrokerAdmin
 from celeriac._core.model.runs.progress import Progress, progress_of
@@ -43,7 +44,6 @@ from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers, data_formats
 
 _SCANNED_MAX = 200
 _RECORDS_PER_READ = 500
-_BUILT_IN = ("celery.", "celeriac.")
 
 
 class NamedStore(NamedTuple):
@@ -104,7 +104,7 @@ class Connections:
     def configured_queues(self) -> set[str]:
         """Return the queues in the settings, and those to which the app's tasks are routed."""
         router = self.app._celeriac.router()
-        tasks = [task for name, task in list(self.app.tasks.items()) if not name.startswith(_BUILT_IN)]
+        tasks = [task for name, task in list(self.app.tasks.items()) if not name.startswith(BUILT_IN_PREFIXES)]
         return {
             *router.queues,
             *router.routed_queues(),

@@ -15,6 +15,7 @@ from typing import Any
 
 from celeriac._core.model.advice.extras import importing_extra
 from celeriac._core.model.errors import AccessDenied, BrokerRejected, EncodeError, ImproperlyConfigured
+from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
 from celeriac._core.model.states import PENDING
 from celeriac._core.system.interpreter import HAS_JSON_SCHEMAS
 from celeriac.app.base import Celeriac
@@ -40,8 +41,6 @@ with importing_extra("web", needed_by="the gateway"):
     from starlette.responses import Response
     from starlette.routing import Route
 
-_BUILT_IN = ("celery.", "celeriac.")
-"""Patterns never match these tasks, because some of them call any other task."""
 _OPTIONS = ("countdown", "eta", "expires", "priority")
 
 
@@ -91,7 +90,8 @@ def gateway_app(
 def exposed_tasks(app: Celeriac, expose: Iterable[str]) -> dict[str, Task[Any, Any]]:
     """Return the tasks that the names and patterns select, sorted by name. Raises ImproperlyConfigured."""
     known = app._celeriac.load_tasks()
-    own = [name for name in known if not name.startswith(_BUILT_IN)]
+    # Patterns never match built-in tasks, because some of them call any other task.
+    own = [name for name in known if not name.startswith(BUILT_IN_PREFIXES)]
     names: set[str] = set()
     for pattern in [expose] if isinstance(expose, str) else expose:
         found = [pattern] if pattern in known else [name for name in own if fnmatchcase(name, pattern)]

@@ -15,6 +15,7 @@ import msgspec
 
 from celeriac import __version__
 from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
 from celeriac._core.model.stores.urls import mask_url
 from celeriac._settings.adapters import broker_url, database_file
 from celeriac.cli.admin import open_operations
@@ -66,7 +67,7 @@ def _software() -> Iterator[str]:
 def _app(invocation: Invocation, app: Celeriac) -> Iterator[str]:
     yield f"name: {app.main or 'default'}{f' (-A {invocation.app_path})' if invocation.app_path else ''}"
     try:
-        names = sorted(name for name in app._celeriac.load_tasks() if not name.startswith(("celery.", "celeriac.")))
+        names = sorted(name for name in app._celeriac.load_tasks() if not name.startswith(BUILT_IN_PREFIXES))
     except Exception as exc:  # noqa: BLE001 - see below
         # The report must work even when the bug being reported breaks the import.
         yield f"tasks: importing them raised {type(exc).__name__}: {exc}"

@@ -23,7 +23,7 @@ from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.calls.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac._core.model.calls.introspection import wrapper_keeps_self
 from celeriac._core.model.errors import CeleriacError, DecodeError, ImproperlyConfigured, SecurityError
-from celeriac._core.model.marks.internal_tasks import MAP_TASKS
+from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES, MAP_TASKS
 from celeriac._core.model.message import Depth, Message, WaitingState
 from celeriac._core.model.ports.transfer import StoredChord
 from celeriac._core.model.states import REVOKED
@@ -52,7 +52,6 @@ CallState = Literal["waiting", "delayed", "parked", "scheduled", "in workflows",
 
 _UNKNOWN = "no task has this name"
 _HIDDEN_PROBLEM = f"its arguments do not fit: {ENCRYPTED_TEXT}"
-_BUILT_IN = ("celery.", "celeriac.")
 _RESULT = object()
 """Stands for the result of an earlier step."""
 
@@ -183,7 +182,7 @@ class _Check:
         self._accept = connections.message_formats()
         self._tasks = self._app._celeriac.load_tasks()
 
-        own = [task for name, task in self._tasks.items() if not name.startswith(_BUILT_IN)]
+        own = [task for name, task in self._tasks.items() if not name.startswith(BUILT_IN_PREFIXES)]
         self._queues = {task._celeriac.usual_queue() for task in own}
         """The queues to which the app's own tasks are usually sent."""
         self._packages = {task.name.partition(".")[0] for task in own}

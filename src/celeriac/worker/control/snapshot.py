@@ -16,6 +16,7 @@ from celeriac._core.control.messages import SHOWN_MAX
 from celeriac._core.engine.events import Now
 from celeriac._core.engine.state import EngineState, InFlightJob
 from celeriac._core.model.calls.policy import EnginePolicy
+from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
 from celeriac._core.model.message import Delivery, Head, Message, PeekedMessage, history_of, routing_of
 from celeriac._core.model.stores.entities import Exchange, Queue
 from celeriac._core.model.stores.urls import parse_url
@@ -286,14 +287,13 @@ def _plain(value: Any) -> Any:
 
 _TASK_ITEMS = ("exchange", "routing_key", "rate_limit")
 """The task attributes that `registered` shows by default."""
-_BUILT_IN = ("celery.", "celeriac.")
 
 
 def registered_lines(tasks: Mapping[str, Any], items: Iterable[str], builtins: bool) -> Iterator[str]:
     """Yield each task name with those of the requested attributes that are set. Secrets are masked."""
     shown = tuple(items) or _TASK_ITEMS
     for name in sorted(tasks):
-        if builtins or not name.startswith(_BUILT_IN):
+        if builtins or not name.startswith(BUILT_IN_PREFIXES):
             values = ((item, getattr(tasks[name], item, None)) for item in shown)
             attributes = " ".join(
                 f"{item}={censor_attribute(item, value)}" for item, value in values if value is not None

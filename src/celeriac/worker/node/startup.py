@@ -22,6 +22,7 @@ from celeriac._core.model.errors import (
     OperationalError,
     SchemaTooNew,
 )
+from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
 from celeriac._core.model.ports import (
     Backend,
     Broker,
@@ -202,7 +203,7 @@ def _log_unkept_failures(broker: Broker, tasks: Mapping[str, Runnable]) -> None:
     """Warn of a state store that cannot keep failures. Without any state store, the broker has a notice of its own."""
     # A broker that depends on a state store can remember revocations (`cancels`) only if it has one.
     is_unsuitable = broker.needs_state and broker.facts.cancels and broker.failures is None
-    policies = (task._celeriac.policy for name, task in tasks.items() if not name.startswith(("celery.", "celeriac.")))
+    policies = (task._celeriac.policy for name, task in tasks.items() if not name.startswith(BUILT_IN_PREFIXES))
     if is_unsuitable and any(policy.keep_failures and not policy.is_durable for policy in policies):
         text = "failed tasks cannot be retried, because %s, or turn off task_keep_failures"
         log.warning(text, why_no_failures(broker), extra={"action": "store_notice"})

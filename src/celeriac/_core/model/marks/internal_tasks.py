@@ -12,6 +12,8 @@ from celeriac._core.model.marks.durable import NOTIFY_TASK
 from celeriac._core.model.message import LANE_CHARS_MAX, Message, Priority
 from celeriac._core.model.workflows.chords import UNLOCK_TASK
 
+BUILT_IN_PREFIXES = ("celery.", "celeriac.")
+"""What the names of all built-in tasks begin with. Any other task is the user's."""
 ACCUMULATE_TASK = "celery.accumulate"
 UNLISTED_TASKS = frozenset({NOTIFY_TASK, UNLOCK_TASK, ACCUMULATE_TASK})
 """The tasks that only pass results on. The user has not called them, so lists and graphs leave them out."""

@@ -18,6 +18,7 @@ from celeriac._core.model.errors import (
     BrokerUnavailable,
     CeleriacError,
 )
+from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
 from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.rules.options import ADDRESS, nearest, override_route
 from celeriac._settings.adapters import backend_url, broker_url, is_same_server
@@ -322,7 +323,7 @@ def _find_queues(
     uses: list[tuple[str, Mapping[str, Any], Location | None]] = [
         (name, {key: getattr(task, key) for key in ADDRESS if getattr(task, key, None)}, location_of_task(task))
         for name, task in tasks.items()
-        if not name.startswith(("celery.", "celeriac."))
+        if not name.startswith(BUILT_IN_PREFIXES)
     ]
     uses += [("", {"queue": queue}, location) for queue, location in source.queues.items()]
     for entry in (app.conf["beat_schedule"] or {}).values():

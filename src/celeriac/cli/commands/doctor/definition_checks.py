@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
 from celeriac._core.model.stores.urls import mask_url
 from celeriac._settings.adapters import broker_url
 from celeriac.app.base import Celeriac
@@ -37,7 +38,7 @@ print("\\n{_MARK}" + mask_url(broker_url(get_current_app().conf, for_writing=Tru
 
 def check_definitions(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Iterator[Finding]:
     """Yield what a starting worker would warn of, and a warning if the app has no tasks."""
-    if all(name.startswith(("celery.", "celeriac.")) for name in tasks):
+    if all(name.startswith(BUILT_IN_PREFIXES) for name in tasks):
         text = "the app has no tasks, so its workers would run nothing; list their modules in include=[...]"
         yield Finding("warning", "app", f"{text}, or call app.autodiscover_tasks()")
     try:
