@@ -16,8 +16,8 @@ from celeriac._core.wire.records import RecordHead, decode_record, encode_failur
 from celeriac._core.wire.serialization.serializers import serializer_named
 from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
-from celeriac.adapters.amqp.rpc import listener
-from celeriac.adapters.amqp.rpc.listener import ReplyCache
+from celeriac.adapters.amqp.rpc import cache
+from celeriac.adapters.amqp.rpc.cache import ReplyCache
 from celeriac.adapters.amqp.rpc.replies import ReplyDecoder, encode_reply, fence
 from support.paths import VECTORS
 from support.vectors import raw_bytes
@@ -147,7 +147,7 @@ def test_the_last_record_is_kept_but_a_success_is_final() -> None:
 def test_the_oldest_record_beyond_the_count_limit_is_dropped_and_reads_as_an_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(listener, "RECORDS_MAX", 3)
+    monkeypatch.setattr(cache, "RECORDS_MAX", 3)
     kept = ReplyCache({"b"}, None)
     for name in "abcde":
         kept.put(record(name))
@@ -163,7 +163,7 @@ def test_the_oldest_record_beyond_the_count_limit_is_dropped_and_reads_as_an_err
 
 
 def test_the_oldest_record_beyond_the_byte_limit_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "BYTES_MAX", 10_000)
+    monkeypatch.setattr(cache, "BYTES_MAX", 10_000)
     kept = ReplyCache(set(), None)
     for name in "abc":
         kept.put(record(name, size=4000))
@@ -173,7 +173,7 @@ def test_the_oldest_record_beyond_the_byte_limit_is_dropped(monkeypatch: pytest.
 
 
 def test_awaited_records_are_kept_beyond_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listener, "RECORDS_MAX", 1)
+    monkeypatch.setattr(cache, "RECORDS_MAX", 1)
     kept = ReplyCache({"a", "b"}, None)
     kept.put(record("a"))
     kept.put(record("b"))
