@@ -218,9 +218,9 @@ def test_a_waiter_gets_its_result_after_another_thread_has_reconnected(
 ) -> None:
     monkeypatch.setattr(rpc_listener, "_SILENCE_S", 1000.0)
     call, listener = waiting(proxied, "a"), proxied._store.mailbox.listener
-    eventually(lambda: listener._consumes)
+    eventually(lambda: listener._is_consuming)
     with proxied._store.mailbox.lock:
-        listener._reached_until = 0.0  # as if half of the queue's expiry time had passed
+        listener._declared_until = 0.0  # as if half of the queue's expiry time had passed
         proxy.reset()
         eventually(lambda: reached(proxied))
     writer.write([success("a", proxied.waits.address)])
@@ -253,7 +253,7 @@ def test_a_result_sent_over_a_connection_that_stays_silent_is_not_lost(
     url = f"{rabbit_vhost.url(port=proxy.port)};{rabbit_vhost.url()}"
     with closing(make_rpc_backend("rpc://", broker={"url": url, "options": {**PATIENT, "heartbeat": 1}})) as backend:
         call = waiting(backend, "a")
-        eventually(lambda: backend._store.mailbox.listener._consumes)
+        eventually(lambda: backend._store.mailbox.listener._is_consuming)
         proxy.stall()
         writer.write([success("a", backend.waits.address)])
         assert [record.id for record in call.result(WAIT_S)] == ["a"]

@@ -2,8 +2,7 @@
 
 A process has one result queue per server address, shared by all its backend objects. A *reply* is the message that
 carries a result to that queue. The process receives replies through its `ResultMailbox`, which passes them to the
-waiting threads. Its listener (`listener.py`) consumes the queue. It caches the received results, because the server
-deletes them once they are acknowledged.
+waiting threads. Its listener (`listener.py`) consumes the queue, and keeps the results in a cache (`cache.py`).
 """
 
 from __future__ import annotations

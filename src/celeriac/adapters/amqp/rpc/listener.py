@@ -1,17 +1,40 @@
-"""The listener for ``rpc://`` results: one queue per process, consumed over one connection while a caller waits.
+"""Receiving the ``rpc://`` results of one process from its reply queue.
 
-Task messages name the queue, so it is declared before the first task is sent (`RpcResultListener.declare_reply_queue`). Results stay
-in it until a caller waits; from then on the server pushes them into a bounded cache, which holds their only copy. The
-queue outlives the connection. Results in flight during a connection loss are unacknowledged and are redelivered, and
-duplicates are harmless.
-
-To learn whether everything in the queue has arrived, the listener sends a fence. A fence also proves that the server
-and the queue still exist.
+Each task message names the reply queue of the process that has sent it, and a worker publishes the result there. The
+queue therefore has to exist before the first task is sent. Results stay in it until a caller first waits. From then on
+the server pushes them, and the listener puts them into its cache (`cache.py`) and acknowledges them.
 
 The listener has no thread. A `ResultMailbox` (`celeriac.adapters.base.listener`) calls it on the threads that wait for
 results: first `connect` and `attach`, and then `read_available` whenever `fileno` is readable, and `run_timers` at the
-time that it last returned. `subscribe` numbers the requests of those threads. A thread that must see all existing
-results waits until `answered` has reached its number.
+time that it last returned. So nothing is read, and no loss is noticed, between two waits.
+
+A caller that asks for the present state of a task has to know that no result is still on its way, but the server does
+not tell a consumer that its queue is empty. The listener finds that out with a fence:
+
+1. `subscribe` gives the caller's request the next number, say 7, and publishes a fence with that number to the queue.
+2. The results that were in the queue arrive, and then the fence.
+3. `answered` becomes 7, which completes this request and all earlier ones.
+
+A fence also proves that the server and the queue still exist.
+
+| Case                                     | What happens                         | Reason                             |
+|------------------------------------------|--------------------------------------|------------------------------------|
+| Half of the queue's expiry time has      | The next send declares the queue     | A declaration counts as a use, so  |
+| passed                                   | again.                               | the queue does not expire.         |
+| The tasks of a request have succeeded,   | It needs no fence, unless an earlier | Nothing that could arrive would    |
+| or the queue was never declared          | request is open.                     | change the answer.                 |
+| A resource alarm blocks the connection   | Requests are completed at once.      | No fence can be published.         |
+| Nothing has arrived for `_SILENCE_S`     | A fence is sent.                     | The connection may be dead.        |
+| A fence is overdue                       | The listener reconnects, to another  | The server may be cut off from its |
+|                                          | one if there are several servers.    | cluster.                           |
+| The connection is lost                   | The listener reconnects, and sends a | The queue outlives the connection, |
+|                                          | new fence for the open requests.     | but their fences may be lost.      |
+| A result arrives again after a reconnect | It is cached like any other.         | A repeated record does no harm.    |
+| The channel closes, the consumer is      | The queue is declared again, and     | The queue may have been deleted.   |
+| cancelled, or a fence is returned        | gets a new consumer.                 |                                    |
+| A sending thread has replaced a closed   | The listener starts a new consumer.  | The new channel has none.          |
+| channel                                  |                                      |                                    |
+| Connecting fails for `_OUTAGE_S_MAX`     | The waiting caller gets the error.   | It might otherwise wait forever.   |
 """
 
 from __future__ import annotations
@@ -49,6 +72,7 @@ _POLL_S = 1.0
 _EXPIRES_S = 86400.0
 """If results never expire, the queue of a process that exited without closing is deleted after this long."""
 _EXPIRES_S_MIN = 60.0
+"""The queue may be unused for at least this long, however soon its results expire."""
 _CONNECT_FIRST_S = 0.05
 """The first pause after a lost or failed connection. It doubles."""
 _CONNECT_LAST_S = 1.0
@@ -57,7 +81,7 @@ _CONNECT_TIMEOUT_MIN_S = 1.0
 _OUTAGE_S_MAX = 60.0
 """After an outage this long, waiting callers get the error."""
 _UNACKED_MAX = 256
-"""The most messages that may be redelivered after a connection loss."""
+"""This many messages are acknowledged at once, even if more are arriving. That limits the redeliveries after a loss."""
 _PREFETCH = 4 * _UNACKED_MAX
 """The most messages that pile up outside the cache while no caller waits. The others stay on the server."""
 _ACK_INTERVAL_S = 0.1
@@ -70,13 +94,15 @@ class _Fence(NamedTuple):
     """A fence that was sent and has not come back."""
 
     number: int
+    """That of the last request before it."""
     deadline: float
     """The monotonic time at which the connection counts as lost."""
 
 
 class RpcResultListener:
-    """The result listener for reply queues. All methods but `connect` and `declare_reply_queue` run under its mailbox's
-    lock.
+    """The `BackendListener` of a reply queue.
+
+    All methods but `connect` and `declare_reply_queue` run under the lock of its mailbox.
 
     Args:
         address: The server to connect to.
@@ -109,57 +135,67 @@ class RpcResultListener:
         self._is_replicated = is_replicated
         self._decoder = ReplyDecoder(formats)
 
-        self._expires_s = max(_EXPIRES_S_MIN, expires_s or _EXPIRES_S)
+        self._unused_s = max(_EXPIRES_S_MIN, expires_s or _EXPIRES_S)
         """How long the queue may be unused before the server deletes it."""
-        self._is_expiring = bool(expires_s)
-        """Whether the results in the queue expire after that time too."""
-        self._reached_until = 0.0
-        """The monotonic time until which the queue is known to exist. To *reach* the queue is to declare it.
+        self._arguments: dict[str, object] = {"x-expires": round(self._unused_s * 1000)}
+        if expires_s:
+            # A process that sends tasks for months without reading results must not fill the server.
+            self._arguments["x-message-ttl"] = self._arguments["x-expires"]
+        if is_replicated:
+            self._arguments["x-queue-type"] = "quorum"
 
-        It is 0 until the queue is declared, and after `close`. If the queue may be gone, it is a past time instead.
+        self._declared_until = 0.0
+        """The monotonic time at which the queue has to be declared again.
+
+        It is 0 before the first declaration and after `close`, and a past time if the queue may have been deleted.
         """
         self._poll_at = 0.0
         """When to next check, before a task is sent, that the connection is alive."""
-        self._reaching = DeclarationLock(self.connection)
+        self._declaring = DeclarationLock(self.connection)
 
         self._channel: AmqpChannel | None = None
         """The latest channel, on which the queue was declared."""
+        self._channel_serial = 0
+        """Counts the channels, and so tells the events of the latest one from those of earlier ones."""
+        self._events: deque[tuple[int, ChannelEvent]] = deque()
+        """The events that any thread has read and that are not processed yet, each with the serial of its channel."""
+
         self._consumer_channel: AmqpChannel | None = None
         """The channel that receives results. `declare_reply_queue` may have opened a newer one since."""
-        self._consumes = False
-        """True from `attach` until `disconnect` or `close`."""
-        self._events: deque[tuple[int, ChannelEvent]] = deque()
-        """Events read by any thread, each with the number of its channel (see `_subscription`)."""
-
-        self._subscription = 0
-        """The number of the latest channel, which tells its events from those of earlier ones.
-
-        Despite its name, it has nothing to do with the numbers that `subscribe` returns.
-        """
         self._consumer_count = 0
+        """How many consumers were started. It gives each its tag and its priority."""
+        self._is_consuming = False
+        """True from `attach` until `disconnect` or `close`."""
+
+        self._requested = 0
+        """The number of the last `subscribe` request."""
         self.answered = 0
         """The number of the last `subscribe` request that is complete."""
-        self._asked = 0
-        """The number of the last `subscribe` request. A fence carries it, and so completes all requests up to it."""
-
-        self._tag = 0
-        """The last delivery tag on this channel."""
-        self._unacked = 0
-        self._ack_at = 0.0
         self._fences: deque[_Fence] = deque()
-        """The fences in flight, as (number, monotonic deadline)."""
+        """The fences in flight, oldest first."""
         self._received_at = 0.0
+        """The monotonic time from which the server's silence is measured."""
+
+        self._last_tag = 0
+        """The delivery tag of the last message that has arrived since `attach`."""
+        self._unacked_count = 0
+        self._ack_at = 0.0
+        """The monotonic time before which `run_timers` sends no further acknowledgement."""
 
         self._down_since: float | None = None
+        """The monotonic time at which the present outage began."""
         self._connect_backoff = Backoff(_CONNECT_FIRST_S, _CONNECT_LAST_S)
         self._reconnect_at = 0.0
 
     # ---------------------------------------------------------------- the queue
 
     @property
-    def is_reached(self) -> bool:
-        """Whether the queue has been declared."""
-        return self._reached_until > 0.0
+    def _was_declared(self) -> bool:
+        return self._declared_until > 0.0
+
+    def _doubt_queue(self) -> None:
+        """Have the queue declared again before its next use, because it may have been deleted."""
+        self._declared_until = min(self._declared_until, time.monotonic())
 
     def declare_reply_queue(self) -> None:
         """Make sure that the queue exists before a message names it. Cheap if it does. Thread-safe.
@@ -173,41 +209,34 @@ class RpcResultListener:
             with suppress(StoreUnavailable):
                 self.connection.poll_events()
         channel = self._channel
-        if now >= self._reached_until or channel is None or not channel.is_open:
-            self._reach(self.connect_timeout_s)
+        if now >= self._declared_until or channel is None or not channel.is_open:
+            self._ensure_queue(self.connect_timeout_s)
             # Wake any waiter, since this thread may have read its results.
             self.connection.notify()
 
     @shielded
-    def _reach(self, timeout_s: float) -> AmqpChannel:
-        """Return an open channel. Declare the queue if the channel is new, or the queue is no longer known to exist."""
+    def _ensure_queue(self, timeout_s: float) -> AmqpChannel:
+        """Return an open channel. Declare the queue if the channel is new, or the last declaration is too old."""
 
-        def reach() -> AmqpChannel:
+        def declare() -> AmqpChannel:
             channel = self._channel
             is_new = channel is None or not channel.is_open
             if channel is None or is_new:
-                number = self._subscription + 1
-                self._subscription = number
-                channel = self.connection.open_channel(lambda event: self._events.append((number, event)), timeout_s)
+                serial = self._channel_serial + 1
+                self._channel_serial = serial
+                channel = self.connection.open_channel(lambda event: self._events.append((serial, event)), timeout_s)
                 self._channel = channel
 
             now = time.monotonic()
-            if is_new or now >= self._reached_until:
-                arguments: dict[str, object] = {"x-expires": round(self._expires_s * 1000)}
-                if self._is_expiring:
-                    # A process that sends tasks for months without reading results must not fill the server.
-                    arguments["x-message-ttl"] = arguments["x-expires"]
-                if self._is_replicated:
-                    arguments["x-queue-type"] = "quorum"
-                frames = methods.queue_declare(channel.number, self.queue, arguments=arguments)
+            if is_new or now >= self._declared_until:
+                frames = methods.queue_declare(channel.number, self.queue, arguments=self._arguments)
                 channel.call(frames, spec.Queue.DeclareOk, timeout_s)
-                if self._is_replicated and now >= self._reached_until:
-                    self._declarer.flush()
-                # A declaration counts as a use, so the queue does not expire while this process sends tasks.
-                self._reached_until = now + self._expires_s / 2
+                if self._is_replicated and now >= self._declared_until:
+                    self._declarer.flush()  # the declaration may have created the quorum queue
+                self._declared_until = now + self._unused_s / 2
             return channel
 
-        return self._reaching.run(reach)
+        return self._declaring.run(declare)
 
     # ---------------------------------------------------------------- requests
 
@@ -216,56 +245,54 @@ class RpcResultListener:
 
         With `at_once`, `answered` reaches that number once everything that was in the queue has arrived.
         """
-        self._asked += 1
-        is_here = bool(ids)
+        self._requested += 1
+        have_all_succeeded = bool(ids)
         for task_id in ids:
             record = self.cache.get(task_id)
             if record is not None:
                 self._on_record(record)
-            is_here = is_here and record is not None and record.state == SUCCESS  # a success is never replaced
+            if record is None or record.state != SUCCESS:
+                have_all_succeeded = False
 
-        if (
-            at_once
-            and self.answered == self._asked - 1
-            and (is_here or self.connection.is_blocked or not self.is_reached)
-        ):
-            # No earlier request is open, and this one needs no fence: all its tasks have succeeded, or the queue has
-            # never been declared. During an alarm, no fence can be sent.
-            self.answered = self._asked
-        elif at_once:
-            self._send_fence()
-        return self._asked
+        if at_once:
+            # `answered` stands for all earlier requests too, so it cannot pass one that still waits for its fence.
+            is_only_request = self.answered == self._requested - 1
+            if is_only_request and (have_all_succeeded or self.connection.is_blocked or not self._was_declared):
+                self.answered = self._requested
+            else:
+                self._send_fence()
+        return self._requested
 
     def _send_fence(self) -> None:
         """Send a fence now if connected; otherwise it is sent on the next connect."""
         channel = self._channel
-        if not self._consumes or channel is None:
+        if not self._is_consuming or channel is None:
             return
         try:
-            channel.publish("", self.queue, fence(self._asked), b"", mandatory=True, timeout_s=_WRITE_S)
+            channel.publish("", self.queue, fence(self._requested), b"", mandatory=True, timeout_s=_WRITE_S)
         except StoreUnavailable:
             self.disconnect()
         else:
-            self._fences.append(_Fence(self._asked, time.monotonic() + _FENCE_TIMEOUT_S))
+            self._fences.append(_Fence(self._requested, time.monotonic() + _FENCE_TIMEOUT_S))
 
     def unsubscribe(self, ids: Iterable[str]) -> None:
         """Do nothing, because every result for this process arrives on the same queue."""
 
     def run_timers(self) -> float:
-        """Check the server after a long silence, and return the monotonic time at which to be called again."""
+        """Acknowledge results and check the server if that is due. Return the monotonic time of the next call."""
         now = time.monotonic()
-        if not self._consumes:
+        if not self._is_consuming:
             return self._reconnect_at
 
-        if self._unacked and now >= self._ack_at and not self._has_more():
+        if self._unacked_count and now >= self._ack_at and not self._has_unread_input():
             # Acknowledge only when idle, so that it delays no waiter.
             self._ack_at = now + _ACK_INTERVAL_S
             self.acknowledge()
 
         if self.connection.is_blocked:
-            # During a resource alarm no fence can come back, so the open requests are completed without one.
+            # No fence can come back during an alarm.
             self._fences.clear()
-            self.answered = self._asked
+            self.answered = self._requested
             return now + _POLL_S
 
         if self._fences:
@@ -278,26 +305,26 @@ class RpcResultListener:
             self.disconnect()
         elif now >= self._received_at + _SILENCE_S:
             self._send_fence()
-        return self._due_at()
+        return self._next_timer_at()
 
-    def _has_more(self) -> bool:
+    def _has_unread_input(self) -> bool:
         return bool(wait_readable([self.connection.fileno()], 0))
 
-    def _due_at(self) -> float:
-        if not self._consumes:
+    def _next_timer_at(self) -> float:
+        if not self._is_consuming:
             return self._reconnect_at
         check_at = self._fences[0].deadline if self._fences else self._received_at + _SILENCE_S
-        return min(check_at, self._ack_at) if self._unacked else check_at
+        return min(check_at, self._ack_at) if self._unacked_count else check_at
 
     # ---------------------------------------------------------------- receiving
 
     def fileno(self) -> int | None:
         """Return the connection's descriptor, or None while not consuming."""
-        return self.connection.fileno() if self._consumes else None
+        return self.connection.fileno() if self._is_consuming else None
 
     def read_available(self) -> None:
         """Cache and report all results that have arrived."""
-        if not self._consumes:
+        if not self._is_consuming:
             return
         try:
             self.connection.poll_events(is_reader=True)
@@ -311,14 +338,15 @@ class RpcResultListener:
                 self.disconnect()
 
     def _process_events(self) -> None:
+        """Handle the events that were read. Results and fences count from any channel, others only from the latest."""
         events = self._events
-        gone = False
+        may_be_deleted = False
         tag = 0  # the last delivery tag of the current channel; the results of earlier channels cannot be acknowledged
 
         while events:
-            number, event = events.popleft()
+            serial, event = events.popleft()
             if type(event) is Deliver:
-                if number == self._subscription:
+                if serial == self._channel_serial:
                     tag = event.delivery_tag
                 reply = self._decoder.decode(event.header, event.body)
                 if type(reply) is Record:
@@ -326,33 +354,33 @@ class RpcResultListener:
                         self._on_record(reply)
                 elif type(reply) is int:  # the number of a fence
                     self._on_fence(reply)
-            elif number == self._subscription:
-                # The channel closed, the consumer was cancelled, or the fence was returned: the queue may be gone.
-                gone = True
+            elif serial == self._channel_serial:
+                # The channel closed, the consumer was cancelled, or the fence was returned.
+                may_be_deleted = True
             self._received_at = time.monotonic()
 
         if tag:
-            self._unacked += tag - self._tag
-            self._tag = tag
-            if self._unacked >= _UNACKED_MAX:
+            self._unacked_count += tag - self._last_tag
+            self._last_tag = tag
+            if self._unacked_count >= _UNACKED_MAX:
                 self.acknowledge()
 
-        if gone:
-            self._reached_until = min(self._reached_until, time.monotonic())
+        if may_be_deleted:
+            self._doubt_queue()
             self.disconnect()
 
     def acknowledge(self) -> None:
         """Acknowledge all results received so far."""
         channel = self._channel
-        unacked = self._unacked
-        self._unacked = 0
-        if unacked and self._consumes and channel is not None:
+        unacked_count = self._unacked_count
+        self._unacked_count = 0
+        if unacked_count and self._is_consuming and channel is not None:
             with suppress(*STORE_ERRORS):  # on failure they are redelivered
-                channel.send(methods.basic_ack(channel.number, self._tag, multiple=True), _WRITE_S)
+                channel.send(methods.basic_ack(channel.number, self._last_tag, multiple=True), _WRITE_S)
 
     def _on_fence(self, number: int) -> None:
         # A number that was never sent belongs to another sender.
-        if number <= self._asked:
+        if number <= self._requested:
             self.answered = max(self.answered, number)
         while self._fences and self._fences[0].number <= number:
             self._fences.popleft()
@@ -360,12 +388,10 @@ class RpcResultListener:
     # ---------------------------------------------------------------- the connection
 
     def connect(self, wait_s: float) -> AmqpChannel | None:
-        """Start a consumer and return its channel for `attach`, or None on failure. Called by one thread, without the
-        lock.
-        """
+        """Start a consumer and return its channel for `attach`, or None on failure. Raises after a long outage."""
         timeout_s = max(wait_s, _CONNECT_TIMEOUT_MIN_S)
         try:
-            channel = self._reach(timeout_s)
+            channel = self._ensure_queue(timeout_s)
             # Use a new consumer tag, because the server may still know the previous one on this channel.
             self._consumer_count += 1
             tag = f"results-{self._consumer_count}"
@@ -383,7 +409,7 @@ class RpcResultListener:
                 raise
         except (StoreUnavailable, StoreRejected) as exc:
             if isinstance(exc, StoreRejected):
-                self._reached_until = min(self._reached_until, time.monotonic())
+                self._doubt_queue()
             self._schedule_reconnect()
             if self._down_since is not None and time.monotonic() - self._down_since > _OUTAGE_S_MAX:
                 raise
@@ -394,41 +420,41 @@ class RpcResultListener:
         """Start receiving results on a channel returned by `connect`."""
         self._channel = connection
         self._consumer_channel = connection
-        self._consumes = True
-        self._tag = 0
-        self._unacked = 0
+        self._is_consuming = True
+        self._last_tag = 0
+        self._unacked_count = 0
         self._received_at = time.monotonic()
         self._down_since = None
         self._connect_backoff.reset()
         self._process_events()
-        if self.answered < self._asked:
+        if self.answered < self._requested:
             self._send_fence()
 
     def disconnect(self) -> None:
         """Stop receiving and schedule a reconnect. The wanted ids are kept."""
-        if self._consumes:
-            self._consumes = False
+        if self._is_consuming:
+            self._is_consuming = False
             self._schedule_reconnect()
         self._fences.clear()
 
     def close(self) -> None:
         """Delete the queue and close the connection. Idempotent; never raises."""
         channel = self._channel
-        if self.is_reached and channel is not None and channel.is_open and not self.connection.is_blocked:
+        if self._was_declared and channel is not None and channel.is_open and not self.connection.is_blocked:
             # If the delete fails, the queue expires later. eventlet refuses to wait for the reply beside another waiter.
             with suppress(*STORE_ERRORS, RuntimeError):
                 channel.call(methods.queue_delete(channel.number, self.queue), spec.Queue.DeleteOk, _CLOSE_S)
 
-        self._consumes = False
-        self._unacked = 0
+        self._is_consuming = False
+        self._unacked_count = 0
         self._channel = None
         self.connection.close()
 
-        self._reached_until = 0.0
+        self._declared_until = 0.0
         self._fences.clear()
         self._events.clear()
         self.cache.clear()
-        self.answered = self._asked
+        self.answered = self._requested
         self._down_since = None
         self._reconnect_at = 0.0
         self._connect_backoff.reset()
