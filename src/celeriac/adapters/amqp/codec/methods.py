@@ -234,17 +234,14 @@ def queue_bind(
     return _encode(channel, method, arguments)
 
 
-def queue_purge(channel: int, name: str, *, nowait: bool = False) -> bytes:
+def queue_purge(channel: int, name: str) -> bytes:
     """Encode queue.purge, which deletes the ready messages of a queue."""
-    return _encode(channel, spec.Queue.Purge(queue=_name("queue", name), nowait=nowait))
+    return _encode(channel, spec.Queue.Purge(queue=_name("queue", name)))
 
 
-def queue_delete(
-    channel: int, name: str, *, if_unused: bool = False, if_empty: bool = False, nowait: bool = False
-) -> bytes:
+def queue_delete(channel: int, name: str, *, nowait: bool = False) -> bytes:
     """Encode queue.delete, which also deletes the messages. A missing queue is not an error."""
-    method = spec.Queue.Delete(queue=_name("queue", name), if_unused=if_unused, if_empty=if_empty, nowait=nowait)
-    return _encode(channel, method)
+    return _encode(channel, spec.Queue.Delete(queue=_name("queue", name), nowait=nowait))
 
 
 # ------------------------------------------------------------------------------------------------------ messages

@@ -115,18 +115,13 @@ _ONLY_TRANSIENT = (b'{"delivery_mode": 1}', b'{"delivery_mode":1}')
 
 
 def encode_message(
-    message: Message,
-    marks: DeliveryMarks | None = None,
-    *,
-    delivery_mode: int = PERSISTENT,
-    priority: int | None = None,
+    message: Message, marks: DeliveryMarks | None = None, *, priority: int | None = None
 ) -> tuple[bytes, bytes]:
     """Return the encoded properties and the body to pass to `publish_frames`.
 
     Args:
         message: The message to encode.
         marks: The delivery marks to store in `app_id`, if any.
-        delivery_mode: 1 (transient) or 2 (persistent), unless the message's properties set it.
         priority: The AMQP priority on the target queue (see `amqp_priority`).
 
     Raises:
@@ -143,11 +138,11 @@ def encode_message(
         # receiver takes the AMQP priority 0 for None.
         may_be_fast = has_usual_properties and message.routing is None and (given is None or given == priority != 0)
         if may_be_fast:
-            mode = 1 if is_transient else delivery_mode
+            mode = 1 if is_transient else PERSISTENT
             quick = encode_properties_fast(message, marks, mode, priority)
             if quick is not None:
                 return quick, message.body
-        return _encode_properties_slow(message, marks, delivery_mode, priority), message.body
+        return _encode_properties_slow(message, marks, PERSISTENT, priority), message.body
     except (EncodeError, DecodeError, UnicodeError) as exc:
         raise BrokerRejected(f"message {message.id!r} does not fit into AMQP: {exc}") from exc
 
