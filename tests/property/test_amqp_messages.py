@@ -154,8 +154,7 @@ def test_of_the_headers_added_by_the_broker_only_deaths_are_part_of_the_message(
         assert_same(replace(arrival.message, headers=json.dumps(headers).encode()), message)
     else:
         assert_same(arrival.message, message)
-    assert len(arrival.deaths) == (len(entries) if isinstance(entries, list) else 0)
-    assert all(death.times >= 0 for death in arrival.deaths)
+    assert len(arrival.death_queues) == (len(entries) if isinstance(entries, list) else 0)
     count = added.get(DELIVERY_COUNT)
     if isinstance(count, int) and 0 < count < 1 << 31:
         assert arrival.delivery_count == count

@@ -359,13 +359,14 @@ def _task_copy(delivery: GetOk, queue: str) -> Outgoing:
     delivered before is marked as maybe started. The copy id is an alias of the original's, so that the detection of
     duplicates treats both as the same copy.
     """
-    _, marks, deaths, delivery_count = decode_message(delivery.header, delivery.body, queue)
+    _, marks, death_queues, delivery_count = decode_message(delivery.header, delivery.body, queue)
+    was_in_hold_queue = hold_queue_owner(death_queues) is not None
     marks = structs.replace(
         marks,
         copy=alias_of(identify(marks.copy)),
         attempts=marks.attempts + delivery_count,
         maybe_started=marks.maybe_started or delivery_count > 0,
-        history=history_after(marks, was_in_hold_queue=hold_queue_owner(deaths) is not None, returns=delivery_count),
+        history=history_after(marks, was_in_hold_queue=was_in_hold_queue, returns=delivery_count),
     )
     routing = None
     if delivery.exchange and not delivery.exchange.startswith(celery_delays.PREFIX):

@@ -37,7 +37,7 @@ def test_an_already_delayed_message_is_delayed_again_only_for_two_seconds_or_mor
 def test_the_owner_of_a_hold_queue_is_read_from_its_name(queue):
     name = hold_queue_name("c0ffeec0ffee", queue)
     assert len(name.encode()) <= 255
-    assert hold_queue_owner([("other", "expired", 3), (name, "expired", 1)]) == "c0ffeec0ffee"
+    assert hold_queue_owner(["other", name]) == "c0ffeec0ffee"
 
 
 def test_hold_queues_of_two_queues_or_nodes_differ():
@@ -47,14 +47,14 @@ def test_hold_queues_of_two_queues_or_nodes_differ():
 
 def test_a_message_that_passed_no_hold_queue_has_no_owner():
     assert hold_queue_owner([]) is None
-    assert hold_queue_owner([("celery_delayed_1", "expired", 1)]) is None
+    assert hold_queue_owner(["celery_delayed_1"]) is None
 
 
 @pytest.mark.parametrize(
     "name", ["celeriac.hold." + 250 * "a", "celeriac.hold.", "celeriac.hold.x.q", "celeriac.hold.c0ffeec0ffee"]
 )
 def test_a_malformed_hold_queue_name_has_no_owner(name):
-    assert hold_queue_owner([(name, "expired", 1)]) is None
+    assert hold_queue_owner([name]) is None
 
 
 def test_only_a_message_that_was_running_on_another_node_counts_a_crash():

@@ -24,7 +24,6 @@ from celeriac.adapters.amqp.messages.headers import json_to_table_entries
 from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
 from celeriac.adapters.amqp.messages.segments import SegmentCache
 from celeriac.adapters.amqp.messages.tasks import (
-    DeathRecord,
     amqp_priority,
     copy_properties,
     decode_message,
@@ -240,7 +239,7 @@ def test_server_headers_are_hidden_except_x_death_for_user_queues(queue, is_show
     deaths = [{"queue": queue, "reason": "expired", "count": 2, "exchange": ""}, "odd", {"queue": 5}]
     counts = {"x-delivery-count": 4, "x-acquired-count": 5}  # as a quorum queue of RabbitMQ 4.3.5 redelivers
     arrival = foreign({"task": "t", "id": "i", "x-death": deaths, "x-first-death-queue": queue, **counts})
-    assert arrival.deaths == (DeathRecord(queue, "expired", 2), DeathRecord("5", "", 0))
+    assert arrival.death_queues == (queue, "5")
     assert arrival.delivery_count == 4
     shown = {"x-death": deaths[:1]} if is_shown else {}
     assert json.loads(arrival.message.headers) == {"task": "t", "id": "i", **shown}

@@ -82,7 +82,7 @@ from celeriac.adapters.amqp.consumer.unacked import (
 from celeriac.adapters.amqp.dedupe import CopyId, DedupResult, is_original_copy, is_superseded, needs_dedup
 from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks
-from celeriac.adapters.amqp.messages.tasks import DeathRecord, decode_message
+from celeriac.adapters.amqp.messages.tasks import decode_message
 
 log = logging.getLogger("celeriac.amqp")
 
@@ -142,13 +142,9 @@ def _prefixed_name(prefix: str, queue: str) -> str:
     return name if len(name.encode()) <= NAME_BYTES_MAX else prefix + sha256(queue.encode()).hexdigest()
 
 
-def hold_queue_owner(deaths: Sequence[tuple[str, str, int]]) -> str | None:
-    """Return the owner of the hold queue that a message expired from, or None.
-
-    Args:
-        deaths: The message's ``x-death`` entries as (queue, reason, count).
-    """
-    for queue, _, _ in deaths:
+def hold_queue_owner(death_queues: Sequence[str]) -> str | None:
+    """Return the owner of the hold queue among the queues that a message was dead-lettered from, or None."""
+    for queue in death_queues:
         match = _OWNER_PATTERN.match(queue)
         if match is not None:
             return match["owner"]
@@ -293,12 +289,12 @@ class DeliveryDispatcher:
         `is_fetched` says that the message comes from a front queue.
         """
         feed = consumer.feed
-        deaths: Sequence[DeathRecord] = ()
+        death_queues: Sequence[str] = ()
         head = None
         if decoded := self._decoder.decode(frame.header, frame.body, feed.queue):
             message, marks, delivery_count, head = decoded
         else:
-            message, marks, deaths, delivery_count = decode_message(frame.header, frame.body, feed.queue)
+            message, marks, death_queues, delivery_count = decode_message(frame.header, frame.body, feed.queue)
 
         # This applies to every queue, and not only to hold queues. If this node was slow, its relayed copy has expired
         # in the hold queue, and arrives through the task queue.
@@ -322,17 +318,17 @@ class DeliveryDispatcher:
             and (marks is NO_MARKS or is_original_copy(marks.copy))
             and not frame.redelivered
             and message.eta_at is None
-            and not deaths
+            and not death_queues
             and not delivery_count
         )
         if needs_no_check:
             feed.ready.append(delivery)
         else:
             delivery.is_fetched = is_fetched
-            self._classify(delivery, deaths, delivery_count, frame.exchange)
+            self._classify(delivery, death_queues, delivery_count, frame.exchange)
 
     def _classify(
-        self, delivery: UnackedDelivery, deaths: Sequence[DeathRecord], delivery_count: int, exchange: str
+        self, delivery: UnackedDelivery, death_queues: Sequence[str], delivery_count: int, exchange: str
     ) -> None:
         """Classify a delivery that needs more than the fast path: a copy, a redelivery, or one with an ETA.
 
@@ -341,8 +337,8 @@ class DeliveryDispatcher:
         """
         # A classic queue only sets the flag; a quorum queue also counts.
         requeues = max(int(delivery.redelivered), delivery_count)
-        was_dead_lettered = bool(deaths)
-        owner = self._previous_owner(delivery, deaths)
+        was_dead_lettered = bool(death_queues)
+        owner = self._previous_owner(delivery, death_queues)
         maybe_started = self._count_earlier_deliveries(delivery, requeues, owner)
         came_back = requeues > 0 or was_dead_lettered
 
@@ -356,7 +352,9 @@ class DeliveryDispatcher:
         disposition = choose_disposition(is_done=is_done, left_s=left_s, was_delayed=was_delayed)
 
         was_delivered = requeues > 0 or owner is not None
-        may_be_duplicate = needs_dedup(delivery.marks.copy, was_delivered=was_delivered, was_forwarded=bool(deaths))
+        may_be_duplicate = needs_dedup(
+            delivery.marks.copy, was_delivered=was_delivered, was_forwarded=bool(death_queues)
+        )
         delivery.needs_dedup = self.must_dedup and may_be_duplicate
 
         if self.is_node:
@@ -371,11 +369,11 @@ class DeliveryDispatcher:
 
         self.dispatch(disposition, delivery)
 
-    def _previous_owner(self, delivery: UnackedDelivery, deaths: Sequence[DeathRecord]) -> str | None:
+    def _previous_owner(self, delivery: UnackedDelivery, death_queues: Sequence[str]) -> str | None:
         """Return the owner of the hold queue that a delivery was in, or None. Former ids map to `instance`."""
         if delivery.consumer.feed.is_hold:
             return self.instance
-        owner = hold_queue_owner(deaths)
+        owner = hold_queue_owner(death_queues)
         return self.instance if owner in self._former_ids else owner
 
     def _count_earlier_deliveries(self, delivery: UnackedDelivery, requeues: int, owner: str | None) -> bool:

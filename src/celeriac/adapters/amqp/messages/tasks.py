@@ -47,21 +47,13 @@ _LENGTH_BYTES = 4
 _encode = msgspec.json.Encoder().encode
 
 
-class DeathRecord(NamedTuple):
-    """An entry of `x-death`: where a message was dead-lettered, why, and how often."""
-
-    queue: str
-    reason: str
-    times: int
-
-
 class DecodedDelivery(NamedTuple):
     """A decoded AMQP delivery."""
 
     message: Message
     marks: DeliveryMarks
-    deaths: Sequence[DeathRecord] = ()
-    """Latest first."""
+    death_queues: Sequence[str] = ()
+    """The queues from which the server has dead-lettered this copy, latest first."""
     delivery_count: int = 0
     """Number of earlier deliveries, as counted by a quorum queue."""
 
@@ -280,7 +272,7 @@ def decode_message(header: bytes, body: bytes, queue: str) -> DecodedDelivery:
         # A rejection has ended the call that the marks describe. A message that comes back after it counts as a new
         # one.
         return DecodedDelivery(message, NO_MARKS, (), delivery_count)
-    return DecodedDelivery(message, marks, parse_deaths(table), delivery_count)
+    return DecodedDelivery(message, marks, _death_queues(table), delivery_count)
 
 
 def _all_deaths(table: Mapping[str, Any], extra: _Extra) -> list[Death]:
@@ -403,16 +395,12 @@ def _parse_eta(eta: str | None) -> float | None:
         return None
 
 
-def parse_deaths(table: Mapping[str, Any]) -> tuple[DeathRecord, ...]:
-    """Parse the header `x-death`."""
+def _death_queues(table: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the queue of each entry of the header `x-death`."""
     entries = table.get(DEATHS)
     if not isinstance(entries, list):
         return ()
-    return tuple(
-        DeathRecord(str(entry.get("queue", "")), str(entry.get("reason", "")), parse_count(entry.get("count")))
-        for entry in entries
-        if isinstance(entry, dict)
-    )
+    return tuple(str(entry.get("queue", "")) for entry in entries if isinstance(entry, dict))
 
 
 def _unreadable_message(header: bytes, body: bytes, queue: str, reason: str) -> Message:
