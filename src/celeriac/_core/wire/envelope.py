@@ -507,7 +507,9 @@ def _envelope(parts: EnvelopeFields, raw: bytes, queue: str) -> Envelope:
     marker = parts.marker
     eta_at: float | None = None
     if task is None and parts.task is None:
-        task, task_id, eta_at = identity_from_body(parts)
+        task, task_id, eta_at = identity_from_body(
+            parts.headers, parts.body, parts.content_type, parts.content_encoding
+        )
 
     if marker is not None:
         _, eta_at, attempts, crashes, history = marker

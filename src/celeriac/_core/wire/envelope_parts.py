@@ -112,23 +112,23 @@ def identity_from_headers(headers: bytes) -> tuple[str | None, str | None, str |
     return _text(found.get("task")), _text(found.get("id")), _text(eta if not hasattr(eta, "isoformat") else str(eta))
 
 
-def identity_from_body(parts: EnvelopeFields) -> tuple[str | None, str | None, float | None]:
+def identity_from_body(
+    headers: bytes, body: bytes, content_type: str, content_encoding: str
+) -> tuple[str | None, str | None, float | None]:
     """Return the task name, id and ETA (POSIX seconds) from the body of a protocol 1 message.
 
     In Celery's protocol 1 these are not in the headers. All are None if the body is invalid, or if only a child process
     may decode it, because it is too large or its serializer is not safe for a node.
     """
     try:
-        compression = decode_mapping("headers", parts.headers).get("compression")
-        most = _YAML_MAX if "yaml" in parts.content_type else NODE_DECOMPRESSED_MAX
-        if most == _YAML_MAX and len(parts.body) > most:
+        compression = decode_mapping("headers", headers).get("compression")
+        most = _YAML_MAX if "yaml" in content_type else NODE_DECOMPRESSED_MAX
+        if most == _YAML_MAX and len(body) > most:
             return None, None, None
 
-        body = load_body(
-            parts.body, parts.content_type, parts.content_encoding, _text(compression), _NODE_SAFE_SERIALIZERS, most
-        )
-        if isinstance(body, dict):
-            return _text(body.get("task")), _text(body.get("id")), eta_in(body)
+        fields = load_body(body, content_type, content_encoding, _text(compression), _NODE_SAFE_SERIALIZERS, most)
+        if isinstance(fields, dict):
+            return _text(fields.get("task")), _text(fields.get("id")), eta_in(fields)
     except DecodeError:
         pass
     return None, None, None

@@ -21,7 +21,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, structs
 
 from celeriac._core.model.errors import BrokerRejected, DecodeError, EncodeError
 from celeriac._core.model.message import PRIORITY_MAX, Message, Priority, Routing, strip_broker_headers
-from celeriac._core.wire.envelope_parts import EnvelopeFields, identity_from_body, identity_from_headers
+from celeriac._core.wire.envelope_parts import identity_from_body, identity_from_headers
 from celeriac._core.wire.headers import UNREADABLE, decode_mapping, parse_header_timestamp
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import SHORT_BYTES_MAX, encode_table
@@ -315,8 +315,7 @@ def _build_message(
     content_type = sent.content_type or "application/json"
     content_encoding = sent.content_encoding or "utf-8"
     if task is None and extra.task is None:
-        parts = _parts(headers, body, content_type, content_encoding)
-        task, own_id, eta_at = identity_from_body(parts)
+        task, own_id, eta_at = identity_from_body(headers, body, content_type, content_encoding)
         task_id = task_id or own_id
 
     message_id = extra.id or task_id or sent.correlation_id
@@ -347,26 +346,6 @@ def _build_message(
         reply_to=sent.reply_to,
         properties=properties,
         routing=extra.routing,
-    )
-
-
-def _parts(headers: bytes, body: bytes, content_type: str, content_encoding: str) -> EnvelopeFields:
-    """Build the `EnvelopeFields` that `identity_from_body` needs."""
-    return EnvelopeFields(
-        body=body,
-        content_type=content_type,
-        content_encoding=content_encoding,
-        headers=headers,
-        marker=None,
-        correlation_id="",
-        reply_to="",
-        priority=0,
-        exchange="",
-        routing_key="",
-        redelivered=False,
-        task=None,
-        id=None,
-        given=None,
     )
 
 
