@@ -22,7 +22,7 @@ INVENTORY = ROOT / "tests/unit/inventory/celery_options.txt"
 _ADAPTERS = ROOT / "src/celeriac/adapters"
 _BASES = {
     r"\(SqliteBroker\)": ("sqlite/broker.py",),
-    r"\((Simple|Document|Connection|LongPoll)Broker\)": ("simple/broker.py", "simple/stateful_broker.py"),
+    r"\((Simple|Document|Connection|LongPoll)Broker\)": ("simple/broker.py",),
     r"\(LongPollBroker\)": ("simple/long_polls.py",),
     r"KeyValueBackend\)": ("base/key_value.py",),
 }

@@ -26,7 +26,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Any
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -45,6 +45,8 @@ from celeriac._core.model.message import (
     Settlement,
     SettleResult,
 )
+from celeriac._core.model.ports import OptionalState, StateBackend
+from celeriac._core.model.ports.markers import ForeignState
 from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.wire.envelope import Envelope, decode_envelope, encode_envelope, with_counters
@@ -53,9 +55,12 @@ from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied, StoreMiscon
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.base.priorities import LEVELS, NORMAL, QueueOrder, priority_level, validate_message
+from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.adapters.base.state_failures import StateFailures
+from celeriac.adapters.registry import open_backend_class
 from celeriac.adapters.simple.admin import SimpleAdmin
 from celeriac.adapters.simple.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLetterStore, encode_dead_letter
+from celeriac.adapters.simple.kv_bus import KvBus
 from celeriac.adapters.simple.queues import QueueHooks, QueueItem, Received, Traits
 from celeriac.adapters.simple.unacked import UnackedMessage, Undelivered
 
@@ -77,6 +82,11 @@ _RUNS_S = 7 * 86400.0
 _LONG_POLL_S = 1.0
 _PARKED_CHECK_S = 30.0
 _EXPIRY_CHECK_S = 3600.0
+_NO_STATE = (
+    "no state_backend is set, and this broker cannot broadcast or store state: revoke, pause, remote control (inspect, "
+    "control, status) and events are unavailable, and failed tasks are not kept. To change that, set state_backend to a "
+    "Redis URL or a SQL database"
+)
 
 
 @dataclass
@@ -95,19 +105,33 @@ class SimpleBroker(QueueHooks):
 
     Args:
         url: The broker URL.
-        options: Those of `BaseBroker`; ``polling_interval``; and ``priority_queues``, which gives a system without
-            priorities three levels by using the queues ``NAME.high`` and ``NAME.low``.
+        options: ``state`` is an unopened `StateBackend`, its URL, or None. ``state_polling_interval`` is the time
+            in seconds between polls for remote control messages and events, and ``polling_interval`` that for tasks.
+            ``priority_queues`` gives a system without priorities three levels by using the queues ``NAME.high`` and
+            ``NAME.low``.
         traits: What the system does itself.
-        store_id: As for `BaseBroker`.
-        state_namespace: As for `BaseBroker`.
+        store_id: The identity of the queues, without secrets. It must be equal in all processes that share them.
+        state_namespace: The part of the state's keys that identifies the queues. Defaults to `store_id`. The option
+            of this name, which is the app's setting, takes precedence.
     """
 
+    needs_state = True
     failures: StateFailures | None
 
     def __init__(
         self, url: str, options: Mapping[str, Any], traits: Traits, store_id: str, state_namespace: str = ""
     ) -> None:
-        super().__init__(url, options, store_id, state_namespace)
+        super().__init__(url, options)
+        kv = options.get("state")
+        if isinstance(kv, str):
+            kv = cast("StateBackend", open_backend_class(kv, {"connect_timeout_s": self.timeout_s}, {}))
+        self._namespace = state_namespace or store_id
+        self._store = None if kv is None else StateStore(kv, self, "broker", options.get("state_namespace"))
+        self.state = BrokerState(self._store)
+        self._is_state_optional = bool(options.get("is_state_optional"))
+        if self._store is not None:
+            self.bus = KvBus(self._store, parse_seconds_option(options, ("state_polling_interval",), 0.1))
+
         self.traits = traits
         self._lease_s = parse_seconds_option(options, ("lease_s",), 30.0)
         self._poll_s = parse_seconds_option(options, ("polling_interval",), traits.poll_s)
@@ -179,6 +203,7 @@ class SimpleBroker(QueueHooks):
         with self._lock:
             self._undelivered = Undelivered()
         super().close()
+        self.state.close()
         self._wake()
 
     @contextmanager
@@ -219,6 +244,24 @@ class SimpleBroker(QueueHooks):
         with self._lock:
             self._idle.clear()
             self._lock.notify_all()
+
+    # ---------------------------------------------------------------- the state store
+
+    def default_identity(self) -> str:
+        """Return the part of the state's keys that identifies the queues. Override it if the server has to be asked."""
+        return self._namespace
+
+    def foreign_state(self) -> Sequence[ForeignState]:
+        """Return what the state store keeps under other identities."""
+        return () if self._store is None else self._store.foreign_state()
+
+    def optional_state(self) -> OptionalState | None:
+        """Return the state store, if the result store only stands in for an unset ``state_backend``."""
+        return self.state if self._is_state_optional else None
+
+    def notices(self) -> Sequence[str]:
+        """Return the notices to log when a worker starts."""
+        return [] if self.state.has_store else [_NO_STATE]
 
     # ---------------------------------------------------------------- publishing
 

@@ -9,9 +9,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from celeriac._core.model.message import Depth, Message
+from celeriac._core.model.ports import Broker
 from celeriac._core.model.stores.facts import Durability
 from celeriac._core.wire.envelope import Envelope
-from celeriac.adapters.simple.stateful_broker import BaseBroker
+from celeriac.adapters.base.adapter import BaseAdapter
 
 _RECEIVE_S_MAX = 1.0
 
@@ -91,7 +92,7 @@ def receive_in_batches(
     return got
 
 
-class QueueHooks(BaseBroker):
+class QueueHooks(BaseAdapter, Broker):
     """The hooks of `SimpleBroker`. Queues are created on first use, and a queue that does not exist is empty.
 
     Queue names are arbitrary text, which the adapter maps to what its system allows. Batches may have any size.
