@@ -41,7 +41,6 @@ from celeriac.adapters.amqp.client.errors import (
     copy_error,
     is_access_refused,
 )
-from celeriac.adapters.amqp.client.locks import new_connection_lock
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies, spec
 from celeriac.adapters.amqp.codec.errors import ProtocolError
@@ -259,7 +258,7 @@ class AmqpBus(Bus):
 
     def _reset_state(self) -> None:
         # Protects the attributes below and the order of published messages.
-        self._send_lock = new_connection_lock(lambda: self._publish_connection.peer)
+        self._send_lock = self._publish_connection.new_lock()
         self._channel: AmqpChannel | None = None
         self._declared: set[str] = set()
         """Exchanges already declared on this channel's connection."""

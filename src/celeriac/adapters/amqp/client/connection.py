@@ -26,7 +26,7 @@ from celeriac.adapters.amqp.client.credentials import TokenRenewer
 from celeriac.adapters.amqp.client.errors import AmqpError, connection_error, copy_error, error_from_reply
 from celeriac.adapters.amqp.client.handshake import OpenedConnection
 from celeriac.adapters.amqp.client.heartbeat import AdaptiveTimeout
-from celeriac.adapters.amqp.client.locks import ReadCoordinator, new_connection_lock
+from celeriac.adapters.amqp.client.locks import ReadCoordinator
 from celeriac.adapters.amqp.client.transport import AmqpSocket
 from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
 from celeriac.adapters.amqp.codec import methods, replies, spec
@@ -158,7 +158,9 @@ class AmqpConnection:
 
     def new_lock(self) -> ConnectionLock:
         """Return a lock to hold while waiting for the peer. A caller that does not get it gets StoreUnavailable."""
-        return new_connection_lock(lambda: self.peer)
+        return ConnectionLock(
+            lambda by: connection_error(f"the connection to {self.peer} is in use by {by}; try again", maybe_done=False)
+        )
 
     @property
     def is_open(self) -> bool:

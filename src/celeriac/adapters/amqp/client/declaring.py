@@ -8,7 +8,6 @@ from typing import Any, TypeVar
 
 from celeriac.adapters.amqp.client.errors import connection_error
 from celeriac.adapters.amqp.client.heartbeat import BATCH_TIMEOUT_FACTOR
-from celeriac.adapters.amqp.client.locks import new_connection_lock
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.base.errors import StoreUnavailable
 
@@ -25,7 +24,7 @@ class DeclarationLock:
 
     def __init__(self, connection: SharedAmqpConnection) -> None:
         self._connection = connection
-        self._lock = new_connection_lock(lambda: connection.peer)
+        self._lock = connection.new_lock()
         self._failures = 0
         self._failure = ""
 

@@ -15,13 +15,6 @@ from celeriac.adapters.base.locks import ConnectionLock
 T = TypeVar("T")
 
 
-def new_connection_lock(peer: Callable[[], str]) -> ConnectionLock:
-    """Return a lock that raises StoreUnavailable, with the name of the peer, in a thread that does not get it."""
-    return ConnectionLock(
-        lambda by: connection_error(f"the connection to {peer()} is in use by {by}; try again", maybe_done=False)
-    )
-
-
 class ReadCoordinator:
     """The choice of the reading thread among the threads that wait on a connection.
 
