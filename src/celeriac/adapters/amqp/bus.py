@@ -42,10 +42,11 @@ from celeriac.adapters.amqp.client.errors import (
     is_access_refused,
 )
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.codec import methods, replies, spec
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.codec.properties import encode_properties
+from celeriac.adapters.amqp.declare import BindQueue, Declaration, DeclareExchange, DeclareQueue
 from celeriac.adapters.amqp.messages.broadcast import decode_broadcast, encode_broadcast
 from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
 
@@ -66,14 +67,7 @@ class BusExchange(Struct, frozen=True):
 
 
 class BusDestination(Struct, frozen=True):
-    """The exchange and routing key to which a topic is published."""
-
-    exchange: BusExchange
-    routing_key: str
-
-
-class BusBinding(Struct, frozen=True):
-    """A binding of a subscriber's queue. It may match more than the topic; `SubscriptionPlan.topic_of` filters."""
+    """An exchange and a routing key, to which a topic is published or a subscriber's queue is bound."""
 
     exchange: BusExchange
     routing_key: str
@@ -190,17 +184,18 @@ def _queue_name(
     return "", ("", f".{exchange.name}")
 
 
-def _binding(topic: str, names: BusOptions) -> BusBinding:
+def _binding(topic: str, names: BusOptions) -> BusDestination:
+    """Return the binding for a topic. It may match more than the topic; `SubscriptionPlan.topic_of` filters."""
     if not topic.endswith("*"):
         destination = destination_of(topic, names)
         key = destination.routing_key
         if destination.exchange.kind == "topic" and not _WILD.isdisjoint(key.split(".")):
             key = _EVERYTHING  # the key is literal, but the exchange would read it as a pattern
-        return BusBinding(destination.exchange, key)
+        return BusDestination(destination.exchange, key)
     exchange, slash, prefix = topic[:-1].partition("/")
     if slash and exchange in names.event_exchanges:
-        return BusBinding(BusExchange(exchange, "topic", True), _pattern(prefix))
-    return BusBinding(BusExchange(TOPICS_EXCHANGE, "topic", True), _pattern(topic[:-1]))
+        return BusDestination(BusExchange(exchange, "topic", True), _pattern(prefix))
+    return BusDestination(BusExchange(TOPICS_EXCHANGE, "topic", True), _pattern(topic[:-1]))
 
 
 def _pattern(prefix: str) -> str:
@@ -448,7 +443,10 @@ class _BusSubscription:
             self._error = None
 
             try:
-                channel.calls(self._setup_requests(channel.number, undeclarable, is_taken))
+                queue = self._plan.queue(random_id(), is_taken)
+                requests = [each.frames(channel.number) for each in self._declarations(undeclarable, queue)]
+                consume = methods.basic_consume(channel.number, queue, _TAG, no_ack=True)
+                channel.calls([*requests, (consume, spec.Basic.ConsumeOk)])
             except (ChannelRefused, StoreMisconfigured) as exc:
                 exchange_names = {binding.exchange.name for binding in self._plan.bindings}
                 is_missing = isinstance(exc, ChannelRefused) and exc.code == NOT_FOUND
@@ -475,30 +473,14 @@ class _BusSubscription:
                 self._channel = channel
                 return
 
-    def _setup_requests(self, number: int, undeclarable: set[str], is_taken: bool) -> list[tuple[bytes, replies.Kind]]:
+    def _declarations(self, undeclarable: set[str], queue: str) -> list[Declaration]:
         plan = self._plan
-        queue = plan.queue(random_id(), is_taken)
         exchanges = dict.fromkeys(binding.exchange for binding in plan.bindings)
-
-        requests: list[tuple[bytes, replies.Kind]] = [
-            (
-                methods.exchange_declare(number, each.name, each.kind, durable=each.durable),
-                spec.Exchange.DeclareOk,
-            )
-            for each in exchanges
-            if each.name not in undeclarable
+        return [
+            *(DeclareExchange(one.name, one.kind, one.durable) for one in exchanges if one.name not in undeclarable),
+            DeclareQueue(queue, durable=False, exclusive=True, auto_delete=True, arguments=plan.arguments),
+            *(BindQueue(queue, binding.exchange.name, binding.routing_key) for binding in plan.bindings),
         ]
-
-        declare = methods.queue_declare(
-            number, queue, durable=False, exclusive=True, auto_delete=True, arguments=plan.arguments
-        )
-        requests.append((declare, spec.Queue.DeclareOk))
-
-        for binding in plan.bindings:
-            bind = methods.queue_bind(number, queue, binding.exchange.name, binding.routing_key)
-            requests.append((bind, spec.Queue.BindOk))
-        requests.append((methods.basic_consume(number, queue, _TAG, no_ack=True), spec.Basic.ConsumeOk))
-        return requests
 
     def _on_event(self, event: ChannelEvent, attempt: int) -> None:
         """Buffer a channel event. Runs on whichever thread reads the connection, so it must not block."""
