@@ -82,7 +82,7 @@ from celeriac.adapters.amqp.requirements import requirements_of
 from celeriac.adapters.amqp.sending import TaskSender
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied
-from celeriac.adapters.base.options import parse_flag
+from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, parse_flag
 from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.adapters.base.state_failures import StateFailures
 
@@ -96,7 +96,6 @@ killed.
 """
 _CLUSTER_VERSION = (3, 12)
 """The oldest version on which hold queues are known to keep forwarding their messages after the loss of a server."""
-_DAY_S = 86400.0
 _NUMBERS_MAX = 9
 """The highest numeric priority that every broker supports."""
 
@@ -143,7 +142,7 @@ class AmqpBroker(Broker):
         kind = str(merged.get("queue_type") or "classic")
         max_priority = int(merged.get("queue_max_priority") or 0)
         entities = merged.get("entities") or Entities(missing_kind=kind, max_priority=max_priority or None)
-        self.dead_keep_s = float(merged.get("dead_expires_s") or 30 * _DAY_S)
+        self.dead_keep_s = float(merged.get("dead_expires_s") or DEFAULT_DEAD_EXPIRES_S)
 
         self.consume_connection = SharedAmqpConnection(address, "celeriac")
         self.publish_connection = SharedAmqpConnection(address, "celeriac")

@@ -16,9 +16,10 @@ import secrets
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from hashlib import sha256
 from typing import Any, NamedTuple, Union
 
-from celeriac._core.model.stores.entities import Exchange, Queue
+from celeriac._core.model.stores.entities import NAME_BYTES_MAX, Exchange, Queue
 from celeriac.adapters.amqp.client.channel import AmqpChannel, AmqpQueueCounts
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused, FeatureRetired
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -162,6 +163,12 @@ def transit_queue(
 def private_queue(name: str) -> DeclareQueue:
     """Return the declaration of a short-lived queue that ends with its connection at the latest."""
     return DeclareQueue(name, durable=False, exclusive=True, arguments=_PRIVATE)
+
+
+def prefixed_name(prefix: str, queue: str) -> str:
+    """Return the name of a queue that serves the task queue `queue`. A digest replaces a name that would be too long."""
+    name = prefix + queue
+    return name if len(name.encode()) <= NAME_BYTES_MAX else prefix + sha256(queue.encode()).hexdigest()
 
 
 def queue_names(declarations: Sequence[Declaration]) -> list[str]:

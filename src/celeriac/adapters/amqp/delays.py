@@ -24,11 +24,9 @@ import threading
 import time
 from bisect import insort
 from collections.abc import Mapping, Sequence
-from hashlib import sha256
 
 from msgspec.structs import replace
 
-from celeriac._core.model.stores.entities import NAME_BYTES_MAX
 from celeriac.adapters.amqp import celery_delays
 from celeriac.adapters.amqp.celery_delays import DELAY_S_MAX, LEVELS
 from celeriac.adapters.amqp.client.publisher import Outgoing
@@ -40,6 +38,7 @@ from celeriac.adapters.amqp.declare import (
     DeclareExchange,
     DeclareQueue,
     KnownQueue,
+    prefixed_name,
     transit_queue,
 )
 from celeriac.adapters.amqp.header_limit import CONTENT_HEAD
@@ -112,8 +111,7 @@ def tier_declarations(levels: range, kind: str) -> list[Declaration]:
 
 def due_queue(queue: str) -> str:
     """Return the name of the due queue of the task queue `queue`."""
-    name = f"{DUE}.{queue}"
-    return name if len(name.encode()) <= NAME_BYTES_MAX else f"{DUE}.{sha256(queue.encode()).hexdigest()}"
+    return prefixed_name(f"{DUE}.", queue)
 
 
 def due_declarations(queue: KnownQueue) -> list[Declaration]:

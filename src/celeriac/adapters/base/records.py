@@ -23,12 +23,13 @@ from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats, built_i
 
 TASK_KEY = "celery-task-meta-"
 """The start of the key of a task's record, after the prefix."""
+OWN_MARK = b"\0celeriac\0"
+"""The start of a value that names its own state and content type."""
 
 _JSON = "application/json"
 _MSGPACK = "application/x-msgpack"
 _PICKLE = "application/x-python-serialize"
 
-_OWN_MARK = b"\0celeriac\0"
 _JSON_HEAD = b'{"status": "'
 _PICKLE_STATUS = re.compile(
     rb"""(?xs)
@@ -78,7 +79,7 @@ def value_of(record: Record, formats: ResultFormats = JSON_ONLY) -> bytes:
 
     state = record.state.encode()
     content_type = record.content_type.encode()
-    return b"".join((_OWN_MARK, state, b"\0", content_type, b"\0", payload))
+    return b"".join((OWN_MARK, state, b"\0", content_type, b"\0", payload))
 
 
 def record_of(task_id: str, value: bytes, formats: ResultFormats = JSON_ONLY) -> Record:
@@ -92,8 +93,8 @@ def record_of(task_id: str, value: bytes, formats: ResultFormats = JSON_ONLY) ->
         if end > 0 and b"\\" not in value[12:end]:
             return Record(task_id, value[12:end].decode("utf-8", "replace"), value)
 
-    if value.startswith(_OWN_MARK):
-        parts = value[len(_OWN_MARK) :].split(b"\0", 2)
+    if value.startswith(OWN_MARK):
+        parts = value[len(OWN_MARK) :].split(b"\0", 2)
         if len(parts) == 3:
             state, kind, payload = parts
             return Record(

@@ -19,7 +19,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import load_credential_provider, parse_seconds_option, reject_misspelled_options
 from celeriac.adapters.base.tls import OPTION_NAMES, TlsOptions, parse_tls_options
 from celeriac.adapters.option_table import BROKER_OPTIONS, known_names
-from celeriac.adapters.table import broker_row
+from celeriac.adapters.table import AMQP_SCHEMES, broker_row
 
 DEFAULT_PORT = 5672
 DEFAULT_TLS_PORT = 5671
@@ -32,7 +32,7 @@ DEFAULT_CONNECT_TIMEOUT_S = 4.0
 DEFAULT_TIMEOUT_S = 5.0
 
 _TLS_SCHEMES = frozenset({"amqps"})
-SCHEMES = frozenset({"amqp", "pyamqp", "librabbitmq", "rpc"}) | _TLS_SCHEMES
+SCHEMES = frozenset({*AMQP_SCHEMES, "rpc"})
 """The accepted URL schemes."""
 
 MECHANISMS = ("PLAIN", "AMQPLAIN", "EXTERNAL")

@@ -54,7 +54,6 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from enum import Enum
-from hashlib import sha256
 from heapq import heappop, heappush
 from itertools import count, takewhile
 from typing import NamedTuple
@@ -63,7 +62,6 @@ from msgspec.structs import replace
 
 from celeriac._core.model.marks.attempts import CAUSES, Cause, after
 from celeriac._core.model.message import Message, Routing
-from celeriac._core.model.stores.entities import NAME_BYTES_MAX
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.celery_delays import PREFIX, key_before_delay
 from celeriac.adapters.amqp.client.channel import ChannelEnded
@@ -79,6 +77,7 @@ from celeriac.adapters.amqp.consumer.unacked import (
     UnackedDelivery,
     UnackedTable,
 )
+from celeriac.adapters.amqp.declare import prefixed_name
 from celeriac.adapters.amqp.dedupe import CopyId, DedupResult, is_original_copy, is_superseded, needs_dedup
 from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks
@@ -126,7 +125,7 @@ def hold_queue_name(instance: str, queue: str) -> str:
 
     `instance` must not contain a dot.
     """
-    return _prefixed_name(f"{HOLD_PREFIX}{instance}.", queue)
+    return prefixed_name(f"{HOLD_PREFIX}{instance}.", queue)
 
 
 def front_queue_name(queue: str) -> str:
@@ -134,12 +133,7 @@ def front_queue_name(queue: str) -> str:
 
     That of the queue ``mail`` is ``celeriac.front.mail``.
     """
-    return _prefixed_name(FRONT_PREFIX, queue)
-
-
-def _prefixed_name(prefix: str, queue: str) -> str:
-    name = prefix + queue
-    return name if len(name.encode()) <= NAME_BYTES_MAX else prefix + sha256(queue.encode()).hexdigest()
+    return prefixed_name(FRONT_PREFIX, queue)
 
 
 def hold_queue_owner(death_queues: Sequence[str]) -> str | None:

@@ -18,13 +18,11 @@ from celeriac.adapters.amqp.codec.properties import (
     ends_with_correlation_id,
 )
 from celeriac.adapters.base.errors import StoreRejected
-from celeriac.adapters.base.records import record_of, value_of
+from celeriac.adapters.base.records import OWN_MARK, record_of, value_of
 
 _TRANSIENT = 1
 _PERSISTENT = 2
 _FENCE = "celeriac.fence"
-_OWN_MARK = b"\0celeriac\0"
-"""Begins a body that names its own state and content type (`celeriac.adapters.base.records`)."""
 _EMPTY_TABLE_BYTES = 4
 _FLAGS_AT = 12
 """The offset of the properties in a content header."""
@@ -101,7 +99,7 @@ class ReplyDecoder:
         record = record_of(task_id, body, self._formats)
         # `record_of` infers the content type from the body. The reply's own content type takes precedence over that,
         # unless the body names its type itself.
-        if body.startswith(_OWN_MARK) or properties.content_type in {"", record.content_type}:
+        if body.startswith(OWN_MARK) or properties.content_type in {"", record.content_type}:
             return record
         return Record(task_id, record.state, record.payload, content_type=properties.content_type)
 
