@@ -216,21 +216,16 @@ class AmqpBroker(Broker):
         copies = Republisher(sender, self._dead, self.dead_keep_s, self.delayed_ids)
 
         self._table = table
-        self._dispatcher = dispatcher
         self._deduplicator = deduplicator
         self._sender = sender
-        self._copies = copies
-        self._settler = AmqpSettler(
-            table, dispatcher, copies, Rejections(self.publisher, exchange_of_policy(self._options))
-        )
+        self._settler = AmqpSettler(dispatcher, copies, Rejections(self.publisher, exchange_of_policy(self._options)))
 
-        self._push = PushConsumer(self.consume_connection, table, dispatcher, self.consume_topology)
+        self._push = PushConsumer(self.consume_connection, dispatcher, self.consume_topology)
         ttl_s = float(self._options.get("amqp_hold_ttl_s") or _HOLD_TTL_S)
         fronts = FrontQueues(dispatcher, self._push)
         holds = HoldQueues(self.consume_connection, dispatcher, fronts, ttl_s)
         self._relay = HoldRelay(
             connection=self.consume_connection,
-            table=table,
             dispatcher=dispatcher,
             copies=copies,
             settler=self._settler,

@@ -82,7 +82,7 @@ def test_a_hold_queue_without_a_leader_is_replaced(
     broker = opened()
     holds = broker._relay.holds
     # Simulate a server crash during the declaration of this node's hold queue.
-    dead = hold_queue_name(broker._dispatcher.instance, "q")
+    dead = hold_queue_name(broker._push.dispatcher.instance, "q")
     holds._declare(dead, "q")
     rabbit_of_stages.orphan(vhost.name, dead)
     broker.publish([message("a"), message("b")])

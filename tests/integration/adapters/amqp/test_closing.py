@@ -133,7 +133,7 @@ def test_each_message_is_delivered_once_after_closing_during_a_move_to_the_hold_
     assert len(taken(former, len(ids))) == len(ids)
     # Closing requeues the deliveries, which makes them count as maybe started.
     former.close()
-    copies, are_sent = leaving._copies, threading.Event()
+    copies, are_sent = leaving._relay._copies, threading.Event()
     send = copies.send
 
     def sent(*moves: Any) -> None:

@@ -112,10 +112,10 @@ class AmqpConnection:
 
         self.has_reader = False
         """True while a dedicated thread reads all input. Other callers of `poll_events` then only wait."""
-        self.holds_claims: Callable[[], object] = bool
+        self.holds_claims: Callable[[], object] = lambda: False
         """Returns whether closing would requeue tasks. Such a connection is given up only for missed heartbeats.
 
-        The consumer of task queues sets this. The default, `bool`, returns False.
+        The consumer of task queues sets this.
         """
 
         self.heartbeat_s = address.heartbeat_s

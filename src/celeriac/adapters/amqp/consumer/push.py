@@ -29,7 +29,6 @@ from celeriac.adapters.amqp.consumer.unacked import (
     InboundChannel,
     QueueFeed,
     UnackedDelivery,
-    UnackedTable,
     acknowledge,
 )
 from celeriac.adapters.amqp.topology import AmqpTopology
@@ -56,11 +55,7 @@ class PushConsumer:
     """
 
     def __init__(
-        self,
-        connection: SharedAmqpConnection,
-        table: UnackedTable,
-        dispatcher: DeliveryDispatcher,
-        topology: AmqpTopology,
+        self, connection: SharedAmqpConnection, dispatcher: DeliveryDispatcher, topology: AmqpTopology
     ) -> None:
         self.connection = connection
         self.feeds: dict[str, QueueFeed] = {}
@@ -73,7 +68,7 @@ class PushConsumer:
         self.front_inbound: InboundChannel | None = None
         """The channel on which front queues are polled."""
 
-        self._table = table
+        self._table = dispatcher.table
         self.dispatcher = dispatcher
         self._topology = topology
         self._numbers = itertools.count(1)

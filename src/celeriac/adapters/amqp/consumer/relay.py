@@ -28,7 +28,7 @@ from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, Disposi
 from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
 from celeriac.adapters.amqp.consumer.republish import CopyRequest, Republisher
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
-from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTable
+from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.dedupe import Deduplicator, alias_of, is_original_copy, next_copy
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
@@ -53,7 +53,6 @@ class HoldRelay:
     def __init__(
         self,
         connection: SharedAmqpConnection,
-        table: UnackedTable,
         dispatcher: DeliveryDispatcher,
         copies: Republisher,
         settler: AmqpSettler,
@@ -62,7 +61,7 @@ class HoldRelay:
     ) -> None:
         self.holds = holds
         self._connection = connection
-        self._table = table
+        self._table = dispatcher.table
         self._dispatcher = dispatcher
         self._copies = copies
         self._settler = settler

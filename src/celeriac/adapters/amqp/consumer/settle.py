@@ -43,20 +43,15 @@ log = logging.getLogger("celeriac.amqp")
 class AmqpSettler:
     """The component that applies verdicts to deliveries. Thread-safe."""
 
-    def __init__(
-        self, table: UnackedTable, dispatcher: DeliveryDispatcher, copies: Republisher, rejections: Rejections
-    ) -> None:
+    def __init__(self, dispatcher: DeliveryDispatcher, copies: Republisher, rejections: Rejections) -> None:
         self._rejections = rejections
-        self._table = table
+        self._table = dispatcher.table
         self._dispatcher = dispatcher
         self._copies = copies
         self._has_kept = False
         """Whether `keep_locally` has logged a delivery before."""
-        self.await_copies: Callable[[Sequence[UnackedDelivery]], object] = len
-        """The callback that waits a short, bounded time for in-flight copies of the given deliveries.
-
-        The broker sets this callback and the next. The default, `len`, only stands for one that does nothing.
-        """
+        self.await_copies: Callable[[Sequence[UnackedDelivery]], object] = lambda _deliveries: None
+        """Waits a short, bounded time for the in-flight copies of deliveries. The broker sets this and the next."""
         self.wake_maintenance: Callable[[], object] = lambda: None
         """The callback that requests a maintenance round."""
 
