@@ -132,7 +132,6 @@ class ResultMailbox(Generic[E]):
         """Watches that were garbage collected without being closed."""
 
         self.listener = self._make_listener(self._waiter_counts, self._dispatch)
-        self._listener = self.listener
 
     # ---------------------------------------------------------------- lifecycle
 
@@ -144,7 +143,7 @@ class ResultMailbox(Generic[E]):
         """Disconnect and make all waiters raise `StoreUnavailable`. Idempotent; the mailbox can be reopened."""
         with self.lock:
             self._is_open = False
-            self._listener.close()
+            self.listener.close()
             self._wake_waiters()
             self._close_pipe()
 
@@ -174,7 +173,7 @@ class ResultMailbox(Generic[E]):
                 for task_id in wanted:
                     self._waits[task_id] = self._waits.get(task_id, 0) + 1
                 self._want(wanted)
-                number = self._listener.subscribe(wanted, len(wanted) > 1)
+                number = self.listener.subscribe(wanted, len(wanted) > 1)
             try:
                 return self.until(partial(self._ready_records, wanted, number, final), deadline)
             finally:
@@ -191,11 +190,11 @@ class ResultMailbox(Generic[E]):
         shield.enter()
         try:
             with self.lock:
-                number = self._listener.subscribe((), True)
+                number = self.listener.subscribe((), True)
 
             def check() -> list[Record] | None:
                 nonlocal is_complete
-                is_complete = self._listener.answered >= number
+                is_complete = self.listener.answered >= number
                 return [] if is_complete else None
 
             self.until(check, deadline)
@@ -208,7 +207,7 @@ class ResultMailbox(Generic[E]):
         arrived = self._arrived
         if not arrived:
             return None
-        may_have_more = self._listener.answered < number and len(ids) > 1
+        may_have_more = self.listener.answered < number and len(ids) > 1
         if may_have_more:
             return None  # wait for the lookup, to return all existing records and not just the first
         found = [record for task_id in ids if (record := arrived.get(task_id)) is not None]
@@ -242,7 +241,7 @@ class ResultMailbox(Generic[E]):
             elif counts.pop(task_id, None) is not None:
                 gone.append(task_id)
         if gone:
-            self._listener.unsubscribe(gone)
+            self.listener.unsubscribe(gone)
 
     def _dispatch(self, record: Record) -> None:
         task_id = record.id
@@ -281,7 +280,7 @@ class ResultMailbox(Generic[E]):
 
                 if not self._is_open:
                     raise StoreUnavailable(
-                        f"the {self._listener.kind} backend was closed while waiting for results; open it again"
+                        f"the {self.listener.kind} backend was closed while waiting for results; open it again"
                     )
                 left_s = deadline - time.monotonic()
                 if left_s <= 0:
@@ -306,7 +305,7 @@ class ResultMailbox(Generic[E]):
 
     def _read(self, deadline: float) -> None:
         """Wait for data, a wakeup, the listener's next timer or the deadline, and process what has arrived."""
-        listener = self._listener
+        listener = self.listener
         with self.lock:
             due_at = listener.run_timers()
             listener_fd = listener.fileno()
@@ -360,7 +359,7 @@ class ResultMailbox(Generic[E]):
         while wanted.has_unseen():
             wanted.unseen()
         self._want(ids)
-        self._listener.subscribe(ids, False)
+        self.listener.subscribe(ids, False)
         if wanted.has_updates():  # reported immediately, and the waiter may already be asleep
             self._wake_waiters()
 

@@ -328,9 +328,10 @@ class BrokerState(OptionalState):
 
     def paused(self, queues: Sequence[str]) -> frozenset[str]:
         """Return the paused queues among `queues`. Raises StoreUnavailable."""
-        flags = self._read("paused", queues)
-        self._note_paused(queues, [flags.get(queue) for queue in queues])
-        return frozenset(flags)
+        paused = frozenset(self._read("paused", queues))
+        until = time.monotonic() + _PAUSE_CACHE_S
+        self._paused.update({queue: (until, queue in paused) for queue in queues})
+        return paused
 
     def is_paused(self, queue: str) -> bool:
         """Return whether a queue is paused, from a cache up to a second old, or older while the store is unavailable.
@@ -348,12 +349,6 @@ class BrokerState(OptionalState):
             if was is None:
                 raise
             return was
-
-    def _note_paused(self, queues: Sequence[str], flags: Sequence[bytes | None]) -> None:
-        until = time.monotonic() + _PAUSE_CACHE_S
-        self._paused.update(
-            {queue: (until, flag is not None) for queue, flag in zip(queues, flags, strict=True)},
-        )
 
     def scan_cancelled(self) -> Iterator[str]:
         """Yield the cancelled ids, if there is a store that can list its keys. Raises StoreUnavailable."""
@@ -406,7 +401,7 @@ class BrokerState(OptionalState):
             else:
                 kv.delete_many([name])
 
-        self._note_paused((queue,), (b"1" if paused else None,))
+        self._paused[queue] = (time.monotonic() + _PAUSE_CACHE_S, paused)
 
 
 def _is_last_with_id(message: Message) -> bool:

@@ -39,7 +39,7 @@ def test_a_wait_interrupted_at_any_line_leaks_nothing(app, redis_server, connect
     result = app.AsyncResult("never")
     for line in itertools.count(1, 1 if connected else 3):
         if not connected:
-            mailbox._listener.close()
+            mailbox.listener.close()
         if not broken_at(line, lambda: result.get(timeout=0.002)):
             break
         assert on_another_thread(lambda: backend.waits.wait(["other"], 0.001) == [])

@@ -42,9 +42,10 @@ class HeartbeatSender:
     """The process's heartbeat thread, which runs as long as any connection is registered."""
 
     def __init__(self) -> None:
-        self._reset_state()
+        self.reset()
 
-    def _reset_state(self) -> None:
+    def reset(self) -> None:
+        """Start without a thread and without connections, as a forked child has to."""
         self._lock = threading.Lock()
         self._connections: weakref.WeakSet[HeartbeatTarget] = weakref.WeakSet()
         self._is_running = False
@@ -59,10 +60,6 @@ class HeartbeatSender:
             with suppress(RuntimeError):
                 threading.Thread(target=self._run, name="celeriac-heartbeats", daemon=True).start()
                 self._is_running = True
-
-    def forget_parent(self) -> None:
-        """Drop the parent's thread and connections in a forked child."""
-        self._reset_state()
 
     def _run(self) -> None:
         while wait_s := self._send_due_heartbeats():
@@ -93,7 +90,7 @@ class HeartbeatSender:
 heartbeat_sender = HeartbeatSender()
 """The process-wide instance."""
 
-after_fork(heartbeat_sender.forget_parent)
+after_fork(heartbeat_sender.reset)
 
 
 _FACTOR_MAX = 8

@@ -325,13 +325,6 @@ def _keeps_position(unacked: UnackedDelivery) -> bool:
     return not feed.is_hold and (feed.kind == "classic" or feed.is_single_active)
 
 
-def _count_start(unacked: UnackedDelivery, verdict: Verdict) -> None:
-    """Update the run history of a delivery that stays in this process."""
-    if isinstance(verdict, Requeue) and verdict.interruption:
-        unacked.history = after(unacked.history, verdict.interruption)
-        unacked.needs_copy = True
-
-
 def _requeue_locally(table: UnackedTable, back: dict[UnackedDelivery, Verdict]) -> None:
     """Put requeued deliveries back in the local ready queues, so that the node takes them first.
 
@@ -344,7 +337,9 @@ def _requeue_locally(table: UnackedTable, back: dict[UnackedDelivery, Verdict]) 
 
         unacked.is_handed_out = False
         unacked.is_start_recorded = False
-        _count_start(unacked, verdict)
+        if isinstance(verdict, Requeue) and verdict.interruption:
+            unacked.history = after(unacked.history, verdict.interruption)
+            unacked.needs_copy = True
         unacked.attempt += 1
         unacked.redelivered = True
         unacked.consumer.feed.ready.append(unacked)
