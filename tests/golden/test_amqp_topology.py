@@ -9,10 +9,10 @@ from celeriac.adapters.amqp.celery_delays import (
     DELAY_S_MAX,
     PREFIX,
     celery_bindings,
-    delay_key,
     entry_exchange,
     level_declarations,
     queue_bindings,
+    with_delay,
 )
 from celeriac.adapters.amqp.declare import BindExchange, BindQueue, DeclareExchange, DeclareQueue, queue_declarations
 from support.vectors import load
@@ -86,7 +86,7 @@ def test_a_delay_uses_celerys_routing_key_and_enters_at_the_first_level_that_hol
     (published,) = decoded["published"] if isinstance(decoded, dict) else decoded
     assert (published["exchange"], published["routing_key"]) == (
         entry_exchange(DELAY_S_MAX),
-        delay_key("celery", delay_s),
+        with_delay("1." * 28 + "celery", delay_s),
     )
     first_wait = 27 - published["routing_key"].split(".").index("1")
     assert entry_exchange(delay_s) == f"celery_delayed_{first_wait}"

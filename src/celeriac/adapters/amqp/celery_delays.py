@@ -28,29 +28,20 @@ _PREFIX_BYTES = 2 * LEVELS
 _ANY_DELAY = "*." * LEVELS
 
 
-def delay_key(queue: str, delay_s: float) -> str:
-    """Return the routing key that delivers a message to `queue` after `delay_s`, rounded down to whole seconds.
-
-    The key has the seconds as 28 binary digits, and then the queue: ``0.0.[...].0.1.0.1.0.mail`` for 10 seconds.
-    """
-    return _bits(delay_s) + _key_suffix(queue)
-
-
 def with_delay(routing_key: str, delay_s: float) -> str:
-    """Return the routing key of a delayed message with another delay."""
-    return _bits(delay_s) + routing_key[_PREFIX_BYTES:]
+    """Return the routing key of a delayed message with another delay, which is rounded down to whole seconds.
 
-
-def _bits(delay_s: float) -> str:
+    The key has the seconds as 28 binary digits, and then the sender's key: ``0.0.[...].0.1.0.1.0.mail`` for 10 seconds.
+    """
     seconds = min(max(int(delay_s), 0), DELAY_S_MAX)
-    return ".".join(f"{seconds:0{LEVELS}b}") + "."
+    return ".".join(f"{seconds:0{LEVELS}b}") + "." + routing_key[_PREFIX_BYTES:]
 
 
 def key_before_delay(routing_key: str, queue: str) -> str | None:
     """Return the routing key of a delayed message without the digits of its delay.
 
     That is the key with which a Celery client has sent the message. Returns None if the rest of the key only names
-    `queue`, as in a key from `delay_key`.
+    `queue`.
     """
     key = routing_key[_PREFIX_BYTES:]
     return None if key == _key_suffix(queue) else key

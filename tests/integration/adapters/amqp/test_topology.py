@@ -14,7 +14,7 @@ import pytest
 from celeriac import Binding, Broadcast, Exchange, Queue
 from celeriac._core.model.message import Message
 from celeriac._core.model.stores.entities import Entities
-from celeriac.adapters.amqp.celery_delays import DELAY_S_MAX, delay_key, level_declarations, queue_bindings
+from celeriac.adapters.amqp.celery_delays import DELAY_S_MAX, level_declarations, queue_bindings, with_delay
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
@@ -64,6 +64,10 @@ def connect(rabbit_vhost: Vhost) -> Iterator[Callable[..., Client]]:
     yield make
     for client in clients:
         client.close()
+
+
+def delay_key(key: str, delay_s: float) -> str:
+    return with_delay("0." * 28 + key, delay_s)
 
 
 def message(queue: str, task_id: str = "id", **fields) -> Message:
