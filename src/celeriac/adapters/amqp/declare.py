@@ -552,13 +552,12 @@ def _as_known(entity: Queue, found: DeclareQueue) -> KnownQueue:
         )
 
     limit = found.arguments.get("x-max-priority")
-    # The positional arguments are the name, the kind, `max_priority`, `needs_consumer` and `consumer_arguments`.
     return KnownQueue(
-        found.name,
-        str(found.arguments.get(_TYPE, "classic")),
-        limit if isinstance(limit, int) else 0,
-        found.exclusive or found.auto_delete or entity.is_broadcast or _expires_soon(found.arguments),
-        entity.consumer_arguments or {},
+        name=found.name,
+        kind=str(found.arguments.get(_TYPE, "classic")),
+        max_priority=limit if isinstance(limit, int) else 0,
+        needs_consumer=found.exclusive or found.auto_delete or entity.is_broadcast or _expires_soon(found.arguments),
+        consumer_arguments=entity.consumer_arguments or {},
         is_single_active=bool(found.arguments.get("x-single-active-consumer")),
         dead_letter_exchange=_dead_letter_exchange(found.arguments),
         is_kind_assumed=found.passive and _TYPE not in found.arguments,

@@ -35,9 +35,9 @@ task may run again.
 REOPENED_CHORD_TTL_S = 30 * 24 * 3600.0
 """How long a chord waits for its retried tasks once it has reopened: as long as a new chord."""
 RESUMABLE_LOG_ID = "\nresumable"
-"""The id of the log of holds, which is stored in the table of chords as if it were a chord."""
+"""The id of the log of resumable chords, which is stored in the table of chords as if it were a chord."""
 DROPS_MAX = 100
-"""The most older chords that one new hold deletes, so that no transaction becomes long after a limit is lowered."""
+"""The most older chords that one new entry deletes, so that no transaction becomes long after a limit is lowered."""
 _KEEP_S_MAX = 10**9
 
 

@@ -548,12 +548,7 @@ class DeliveryDispatcher:
         the original's `delivery.copy`, which is empty unless a copy is on its way. `delivery.copy_id` is different: it
         identifies the message that is held, which is the original until `delivery.marks` is replaced below.
 
-        Three dictionaries of the table have that text as their key:
-
-        - `copies` has the copies for which a delivery waits. The value is the key of that delivery.
-        - `orphans` has the copies for which no delivery waits any more. The value says whether the task has ended.
-        - `unconfirmed` has the copies whose publish the server has not confirmed. The value is None until the copy
-          arrives, and then the channel and the tag of the original.
+        That text is also the key of `UnackedTable.copies`, `UnackedTable.orphans` and `UnackedTable.unconfirmed`.
         """
         table = self.table
         has_ended = table.orphans.pop(marks.copy, None)  # None if the copy is no orphan

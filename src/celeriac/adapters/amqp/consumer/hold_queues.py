@@ -7,8 +7,7 @@ Hold queues are durable, so they survive a server restart. They have a short tim
 forwards their messages to the task queue, so a dead node's work is available again within that time. If the time is
 long enough, the last two seconds are spent in the front queue (`celeriac.adapters.amqp.consumer.front_queues`).
 
-In the feed of a hold queue, `source`
-is the name of that hold queue.
+In the feed of a hold queue, `source` is the name of that hold queue.
 """
 
 from __future__ import annotations

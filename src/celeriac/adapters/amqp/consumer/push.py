@@ -1,13 +1,11 @@
 """The consumers of task queues, to which the server pushes messages.
 
-The server pushes messages to a consumer until its prefetch window is full, and the window of a consumer cannot change.
-To follow the number of deliveries that the node asks for, this module therefore widens the window of a queue with
-another consumer, and narrows it by cancelling all of them.
+To follow the number of deliveries that the node asks for, this module widens and narrows the prefetch window of each
+queue. `celeriac.adapters.amqp.consumer.prefetch` explains the windows, and decides when that happens.
 
 Each queue has its own channel, so a refused consumer, which closes its channel, does not affect other queues.
 A consumer is never replaced by one with another window. A quorum queue does not requeue what a cancelled consumer held
-if the RabbitMQ server of that consumer is lost (RabbitMQ 4.2). `celeriac.adapters.amqp.consumer.prefetch` decides when
-consumers are added and cancelled.
+if the RabbitMQ server of that consumer is lost (RabbitMQ 4.2).
 """
 
 from __future__ import annotations

@@ -1,11 +1,8 @@
 """Task messages on AMQP, in Celery's format, with the delivery marks in `app_id` (see `celeriac.adapters.amqp.messages.marks`).
 
 Celery and Celeriac read each other's messages: the headers go into the header table and the body is unchanged. Fields
-of a `Message` that neither the table nor the properties can express are preserved in the header `x-celeriac`.
-
-The code calls the content of that header the *extra* (`_Extra`). A receiver trusts it only if the property `app_id`
-announces it, because Celery copies unknown headers to a retry, where they are stale. *Deaths* are the entries of the
-header `x-death`, in which the server records each time that it has dead-lettered the message.
+of a `Message` that neither the table nor the properties can express are preserved in the header `x-celeriac`, whose
+content the code calls the *extra* (`_Extra`). *Deaths* are the entries of the header `x-death` (`deaths.py`).
 """
 
 from __future__ import annotations
