@@ -6,7 +6,7 @@ the server pushes them, and the listener puts them into its cache (`cache.py`) a
 
 The listener has no thread. A `ResultMailbox` (`celeriac.adapters.base.listener`) calls it on the threads that wait for
 results: first `connect` and `attach`, and then `read_available` whenever `fileno` is readable, and `run_timers` at the
-time that it last returned. So nothing is read, and no loss is noticed, between two waits.
+time that it last returned. Between two waits, only a send reads from the connection, to see whether it was lost.
 
 A caller that asks for the present state of a task has to know that no result is still on its way, but the server does
 not tell a consumer that its queue is empty. The listener finds that out with a fence:
@@ -81,7 +81,7 @@ _CONNECT_TIMEOUT_MIN_S = 1.0
 _OUTAGE_S_MAX = 60.0
 """After an outage this long, waiting callers get the error."""
 _UNACKED_MAX = 256
-"""This many messages are acknowledged at once, even if more are arriving. That limits the redeliveries after a loss."""
+"""At this many messages, an acknowledgement does not wait for a pause. That limits the redeliveries after a loss."""
 _PREFETCH = 4 * _UNACKED_MAX
 """The most messages that pile up outside the cache while no caller waits. The others stay on the server."""
 _ACK_INTERVAL_S = 0.1
@@ -137,13 +137,7 @@ class RpcResultListener:
 
         self._unused_s = max(_EXPIRES_S_MIN, expires_s or _EXPIRES_S)
         """How long the queue may be unused before the server deletes it."""
-        self._arguments: dict[str, object] = {"x-expires": round(self._unused_s * 1000)}
-        if expires_s:
-            # A process that sends tasks for months without reading results must not fill the server.
-            self._arguments["x-message-ttl"] = self._arguments["x-expires"]
-        if is_replicated:
-            self._arguments["x-queue-type"] = "quorum"
-
+        self._do_results_expire = bool(expires_s)
         self._declared_until = 0.0
         """The monotonic time at which the queue has to be declared again.
 
@@ -229,7 +223,7 @@ class RpcResultListener:
 
             now = time.monotonic()
             if is_new or now >= self._declared_until:
-                frames = methods.queue_declare(channel.number, self.queue, arguments=self._arguments)
+                frames = methods.queue_declare(channel.number, self.queue, arguments=self._queue_arguments())
                 channel.call(frames, spec.Queue.DeclareOk, timeout_s)
                 if self._is_replicated and now >= self._declared_until:
                     self._declarer.flush()  # the declaration may have created the quorum queue
@@ -237,6 +231,15 @@ class RpcResultListener:
             return channel
 
         return self._declaring.run(declare)
+
+    def _queue_arguments(self) -> dict[str, object]:
+        arguments: dict[str, object] = {"x-expires": round(self._unused_s * 1000)}
+        if self._do_results_expire:
+            # A process that sends tasks for months without reading results must not fill the server.
+            arguments["x-message-ttl"] = arguments["x-expires"]
+        if self._is_replicated:
+            arguments["x-queue-type"] = "quorum"
+        return arguments
 
     # ---------------------------------------------------------------- requests
 
