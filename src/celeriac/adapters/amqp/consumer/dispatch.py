@@ -347,7 +347,7 @@ class DeliveryDispatcher:
 
         was_delivered = requeues > 0 or owner is not None
         may_be_duplicate = needs_dedup(
-            delivery.marks.copy, was_delivered=was_delivered, was_forwarded=bool(death_queues)
+            delivery.marks.copy, was_delivered=was_delivered, was_forwarded=was_dead_lettered
         )
         delivery.needs_dedup = self.must_dedup and may_be_duplicate
 
