@@ -82,7 +82,7 @@ from celeriac.adapters.amqp.requirements import requirements_of
 from celeriac.adapters.amqp.sending import TaskSender
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied
-from celeriac.adapters.base.options import parse_flag
+from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, parse_flag
 from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.adapters.base.state_failures import StateFailures
 
@@ -96,7 +96,6 @@ killed.
 """
 _CLUSTER_VERSION = (3, 12)
 """The oldest version on which hold queues are known to keep forwarding their messages after the loss of a server."""
-_DAY_S = 86400.0
 _NUMBERS_MAX = 9
 """The highest numeric priority that every broker supports."""
 
@@ -143,7 +142,7 @@ class AmqpBroker(Broker):
         kind = str(merged.get("queue_type") or "classic")
         max_priority = int(merged.get("queue_max_priority") or 0)
         entities = merged.get("entities") or Entities(missing_kind=kind, max_priority=max_priority or None)
-        self.dead_keep_s = float(merged.get("dead_expires_s") or 30 * _DAY_S)
+        self.dead_keep_s = float(merged.get("dead_expires_s") or DEFAULT_DEAD_EXPIRES_S)
 
         self.consume_connection = SharedAmqpConnection(address, "celeriac")
         self.publish_connection = SharedAmqpConnection(address, "celeriac")
@@ -217,21 +216,16 @@ class AmqpBroker(Broker):
         copies = Republisher(sender, self._dead, self.dead_keep_s, self.delayed_ids)
 
         self._table = table
-        self._dispatcher = dispatcher
         self._deduplicator = deduplicator
         self._sender = sender
-        self._copies = copies
-        self._settler = AmqpSettler(
-            table, dispatcher, copies, Rejections(self.publisher, exchange_of_policy(self._options))
-        )
+        self._settler = AmqpSettler(dispatcher, copies, Rejections(self.publisher, exchange_of_policy(self._options)))
 
-        self._push = PushConsumer(self.consume_connection, table, dispatcher, self.consume_topology)
+        self._push = PushConsumer(self.consume_connection, dispatcher, self.consume_topology)
         ttl_s = float(self._options.get("amqp_hold_ttl_s") or _HOLD_TTL_S)
         fronts = FrontQueues(dispatcher, self._push)
         holds = HoldQueues(self.consume_connection, dispatcher, fronts, ttl_s)
         self._relay = HoldRelay(
             connection=self.consume_connection,
-            table=table,
             dispatcher=dispatcher,
             copies=copies,
             settler=self._settler,

@@ -16,9 +16,10 @@ import secrets
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from hashlib import sha256
 from typing import Any, NamedTuple, Union
 
-from celeriac._core.model.stores.entities import Exchange, Queue
+from celeriac._core.model.stores.entities import NAME_BYTES_MAX, Exchange, Queue
 from celeriac.adapters.amqp.client.channel import AmqpChannel, AmqpQueueCounts
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused, FeatureRetired
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -162,6 +163,12 @@ def transit_queue(
 def private_queue(name: str) -> DeclareQueue:
     """Return the declaration of a short-lived queue that ends with its connection at the latest."""
     return DeclareQueue(name, durable=False, exclusive=True, arguments=_PRIVATE)
+
+
+def prefixed_name(prefix: str, queue: str) -> str:
+    """Return the name of a queue that serves the task queue `queue`. A digest replaces a name that would be too long."""
+    name = prefix + queue
+    return name if len(name.encode()) <= NAME_BYTES_MAX else prefix + sha256(queue.encode()).hexdigest()
 
 
 def queue_names(declarations: Sequence[Declaration]) -> list[str]:
@@ -545,13 +552,12 @@ def _as_known(entity: Queue, found: DeclareQueue) -> KnownQueue:
         )
 
     limit = found.arguments.get("x-max-priority")
-    # The positional arguments are the name, the kind, `max_priority`, `needs_consumer` and `consumer_arguments`.
     return KnownQueue(
-        found.name,
-        str(found.arguments.get(_TYPE, "classic")),
-        limit if isinstance(limit, int) else 0,
-        found.exclusive or found.auto_delete or entity.is_broadcast or _expires_soon(found.arguments),
-        entity.consumer_arguments or {},
+        name=found.name,
+        kind=str(found.arguments.get(_TYPE, "classic")),
+        max_priority=limit if isinstance(limit, int) else 0,
+        needs_consumer=found.exclusive or found.auto_delete or entity.is_broadcast or _expires_soon(found.arguments),
+        consumer_arguments=entity.consumer_arguments or {},
         is_single_active=bool(found.arguments.get("x-single-active-consumer")),
         dead_letter_exchange=_dead_letter_exchange(found.arguments),
         is_kind_assumed=found.passive and _TYPE not in found.arguments,

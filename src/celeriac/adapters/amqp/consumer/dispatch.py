@@ -54,7 +54,6 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from enum import Enum
-from hashlib import sha256
 from heapq import heappop, heappush
 from itertools import count, takewhile
 from typing import NamedTuple
@@ -63,7 +62,6 @@ from msgspec.structs import replace
 
 from celeriac._core.model.marks.attempts import CAUSES, Cause, after
 from celeriac._core.model.message import Message, Routing
-from celeriac._core.model.stores.entities import NAME_BYTES_MAX
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.celery_delays import PREFIX, key_before_delay
 from celeriac.adapters.amqp.client.channel import ChannelEnded
@@ -79,10 +77,11 @@ from celeriac.adapters.amqp.consumer.unacked import (
     UnackedDelivery,
     UnackedTable,
 )
+from celeriac.adapters.amqp.declare import prefixed_name
 from celeriac.adapters.amqp.dedupe import CopyId, DedupResult, is_original_copy, is_superseded, needs_dedup
 from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks
-from celeriac.adapters.amqp.messages.tasks import DeathRecord, decode_message
+from celeriac.adapters.amqp.messages.tasks import decode_message
 
 log = logging.getLogger("celeriac.amqp")
 
@@ -126,7 +125,7 @@ def hold_queue_name(instance: str, queue: str) -> str:
 
     `instance` must not contain a dot.
     """
-    return _prefixed_name(f"{HOLD_PREFIX}{instance}.", queue)
+    return prefixed_name(f"{HOLD_PREFIX}{instance}.", queue)
 
 
 def front_queue_name(queue: str) -> str:
@@ -134,21 +133,12 @@ def front_queue_name(queue: str) -> str:
 
     That of the queue ``mail`` is ``celeriac.front.mail``.
     """
-    return _prefixed_name(FRONT_PREFIX, queue)
+    return prefixed_name(FRONT_PREFIX, queue)
 
 
-def _prefixed_name(prefix: str, queue: str) -> str:
-    name = prefix + queue
-    return name if len(name.encode()) <= NAME_BYTES_MAX else prefix + sha256(queue.encode()).hexdigest()
-
-
-def hold_queue_owner(deaths: Sequence[tuple[str, str, int]]) -> str | None:
-    """Return the owner of the hold queue that a message expired from, or None.
-
-    Args:
-        deaths: The message's ``x-death`` entries as (queue, reason, count).
-    """
-    for queue, _, _ in deaths:
+def hold_queue_owner(death_queues: Sequence[str]) -> str | None:
+    """Return the owner of the hold queue among the queues that a message was dead-lettered from, or None."""
+    for queue in death_queues:
         match = _OWNER_PATTERN.match(queue)
         if match is not None:
             return match["owner"]
@@ -293,12 +283,12 @@ class DeliveryDispatcher:
         `is_fetched` says that the message comes from a front queue.
         """
         feed = consumer.feed
-        deaths: Sequence[DeathRecord] = ()
+        death_queues: Sequence[str] = ()
         head = None
         if decoded := self._decoder.decode(frame.header, frame.body, feed.queue):
             message, marks, delivery_count, head = decoded
         else:
-            message, marks, deaths, delivery_count = decode_message(frame.header, frame.body, feed.queue)
+            message, marks, death_queues, delivery_count = decode_message(frame.header, frame.body, feed.queue)
 
         # This applies to every queue, and not only to hold queues. If this node was slow, its relayed copy has expired
         # in the hold queue, and arrives through the task queue.
@@ -322,17 +312,17 @@ class DeliveryDispatcher:
             and (marks is NO_MARKS or is_original_copy(marks.copy))
             and not frame.redelivered
             and message.eta_at is None
-            and not deaths
+            and not death_queues
             and not delivery_count
         )
         if needs_no_check:
             feed.ready.append(delivery)
         else:
             delivery.is_fetched = is_fetched
-            self._classify(delivery, deaths, delivery_count, frame.exchange)
+            self._classify(delivery, death_queues, delivery_count, frame.exchange)
 
     def _classify(
-        self, delivery: UnackedDelivery, deaths: Sequence[DeathRecord], delivery_count: int, exchange: str
+        self, delivery: UnackedDelivery, death_queues: Sequence[str], delivery_count: int, exchange: str
     ) -> None:
         """Classify a delivery that needs more than the fast path: a copy, a redelivery, or one with an ETA.
 
@@ -341,8 +331,8 @@ class DeliveryDispatcher:
         """
         # A classic queue only sets the flag; a quorum queue also counts.
         requeues = max(int(delivery.redelivered), delivery_count)
-        was_dead_lettered = bool(deaths)
-        owner = self._previous_owner(delivery, deaths)
+        was_dead_lettered = bool(death_queues)
+        owner = self._previous_owner(delivery, death_queues)
         maybe_started = self._count_earlier_deliveries(delivery, requeues, owner)
         came_back = requeues > 0 or was_dead_lettered
 
@@ -356,7 +346,9 @@ class DeliveryDispatcher:
         disposition = choose_disposition(is_done=is_done, left_s=left_s, was_delayed=was_delayed)
 
         was_delivered = requeues > 0 or owner is not None
-        may_be_duplicate = needs_dedup(delivery.marks.copy, was_delivered=was_delivered, was_forwarded=bool(deaths))
+        may_be_duplicate = needs_dedup(
+            delivery.marks.copy, was_delivered=was_delivered, was_forwarded=was_dead_lettered
+        )
         delivery.needs_dedup = self.must_dedup and may_be_duplicate
 
         if self.is_node:
@@ -371,11 +363,11 @@ class DeliveryDispatcher:
 
         self.dispatch(disposition, delivery)
 
-    def _previous_owner(self, delivery: UnackedDelivery, deaths: Sequence[DeathRecord]) -> str | None:
+    def _previous_owner(self, delivery: UnackedDelivery, death_queues: Sequence[str]) -> str | None:
         """Return the owner of the hold queue that a delivery was in, or None. Former ids map to `instance`."""
         if delivery.consumer.feed.is_hold:
             return self.instance
-        owner = hold_queue_owner(deaths)
+        owner = hold_queue_owner(death_queues)
         return self.instance if owner in self._former_ids else owner
 
     def _count_earlier_deliveries(self, delivery: UnackedDelivery, requeues: int, owner: str | None) -> bool:
@@ -556,12 +548,7 @@ class DeliveryDispatcher:
         the original's `delivery.copy`, which is empty unless a copy is on its way. `delivery.copy_id` is different: it
         identifies the message that is held, which is the original until `delivery.marks` is replaced below.
 
-        Three dictionaries of the table have that text as their key:
-
-        - `copies` has the copies for which a delivery waits. The value is the key of that delivery.
-        - `orphans` has the copies for which no delivery waits any more. The value says whether the task has ended.
-        - `unconfirmed` has the copies whose publish the server has not confirmed. The value is None until the copy
-          arrives, and then the channel and the tag of the original.
+        That text is also the key of `UnackedTable.copies`, `UnackedTable.orphans` and `UnackedTable.unconfirmed`.
         """
         table = self.table
         has_ended = table.orphans.pop(marks.copy, None)  # None if the copy is no orphan

@@ -1,13 +1,11 @@
 """The consumers of task queues, to which the server pushes messages.
 
-The server pushes messages to a consumer until its prefetch window is full, and the window of a consumer cannot change.
-To follow the number of deliveries that the node asks for, this module therefore widens the window of a queue with
-another consumer, and narrows it by cancelling all of them.
+To follow the number of deliveries that the node asks for, this module widens and narrows the prefetch window of each
+queue. `celeriac.adapters.amqp.consumer.prefetch` explains the windows, and decides when that happens.
 
 Each queue has its own channel, so a refused consumer, which closes its channel, does not affect other queues.
 A consumer is never replaced by one with another window. A quorum queue does not requeue what a cancelled consumer held
-if the RabbitMQ server of that consumer is lost (RabbitMQ 4.2). `celeriac.adapters.amqp.consumer.prefetch` decides when
-consumers are added and cancelled.
+if the RabbitMQ server of that consumer is lost (RabbitMQ 4.2).
 """
 
 from __future__ import annotations
@@ -29,7 +27,6 @@ from celeriac.adapters.amqp.consumer.unacked import (
     InboundChannel,
     QueueFeed,
     UnackedDelivery,
-    UnackedTable,
     acknowledge,
 )
 from celeriac.adapters.amqp.topology import AmqpTopology
@@ -56,11 +53,7 @@ class PushConsumer:
     """
 
     def __init__(
-        self,
-        connection: SharedAmqpConnection,
-        table: UnackedTable,
-        dispatcher: DeliveryDispatcher,
-        topology: AmqpTopology,
+        self, connection: SharedAmqpConnection, dispatcher: DeliveryDispatcher, topology: AmqpTopology
     ) -> None:
         self.connection = connection
         self.feeds: dict[str, QueueFeed] = {}
@@ -73,7 +66,7 @@ class PushConsumer:
         self.front_inbound: InboundChannel | None = None
         """The channel on which front queues are polled."""
 
-        self._table = table
+        self._table = dispatcher.table
         self.dispatcher = dispatcher
         self._topology = topology
         self._numbers = itertools.count(1)

@@ -43,20 +43,15 @@ log = logging.getLogger("celeriac.amqp")
 class AmqpSettler:
     """The component that applies verdicts to deliveries. Thread-safe."""
 
-    def __init__(
-        self, table: UnackedTable, dispatcher: DeliveryDispatcher, copies: Republisher, rejections: Rejections
-    ) -> None:
+    def __init__(self, dispatcher: DeliveryDispatcher, copies: Republisher, rejections: Rejections) -> None:
         self._rejections = rejections
-        self._table = table
+        self._table = dispatcher.table
         self._dispatcher = dispatcher
         self._copies = copies
         self._has_kept = False
         """Whether `keep_locally` has logged a delivery before."""
-        self.await_copies: Callable[[Sequence[UnackedDelivery]], object] = len
-        """The callback that waits a short, bounded time for in-flight copies of the given deliveries.
-
-        The broker sets this callback and the next. The default, `len`, only stands for one that does nothing.
-        """
+        self.await_copies: Callable[[Sequence[UnackedDelivery]], object] = lambda _deliveries: None
+        """Waits a short, bounded time for the in-flight copies of deliveries. The broker sets this and the next."""
         self.wake_maintenance: Callable[[], object] = lambda: None
         """The callback that requests a maintenance round."""
 
@@ -330,13 +325,6 @@ def _keeps_position(unacked: UnackedDelivery) -> bool:
     return not feed.is_hold and (feed.kind == "classic" or feed.is_single_active)
 
 
-def _count_start(unacked: UnackedDelivery, verdict: Verdict) -> None:
-    """Update the run history of a delivery that stays in this process."""
-    if isinstance(verdict, Requeue) and verdict.interruption:
-        unacked.history = after(unacked.history, verdict.interruption)
-        unacked.needs_copy = True
-
-
 def _requeue_locally(table: UnackedTable, back: dict[UnackedDelivery, Verdict]) -> None:
     """Put requeued deliveries back in the local ready queues, so that the node takes them first.
 
@@ -349,7 +337,9 @@ def _requeue_locally(table: UnackedTable, back: dict[UnackedDelivery, Verdict]) 
 
         unacked.is_handed_out = False
         unacked.is_start_recorded = False
-        _count_start(unacked, verdict)
+        if isinstance(verdict, Requeue) and verdict.interruption:
+            unacked.history = after(unacked.history, verdict.interruption)
+            unacked.needs_copy = True
         unacked.attempt += 1
         unacked.redelivered = True
         unacked.consumer.feed.ready.append(unacked)

@@ -1,11 +1,8 @@
 """Task messages on AMQP, in Celery's format, with the delivery marks in `app_id` (see `celeriac.adapters.amqp.messages.marks`).
 
 Celery and Celeriac read each other's messages: the headers go into the header table and the body is unchanged. Fields
-of a `Message` that neither the table nor the properties can express are preserved in the header `x-celeriac`.
-
-The code calls the content of that header the *extra* (`_Extra`). A receiver trusts it only if the property `app_id`
-announces it, because Celery copies unknown headers to a retry, where they are stale. *Deaths* are the entries of the
-header `x-death`, in which the server records each time that it has dead-lettered the message.
+of a `Message` that neither the table nor the properties can express are preserved in the header `x-celeriac`, whose
+content the code calls the *extra* (`_Extra`). *Deaths* are the entries of the header `x-death` (`deaths.py`).
 """
 
 from __future__ import annotations
@@ -21,7 +18,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType, structs
 
 from celeriac._core.model.errors import BrokerRejected, DecodeError, EncodeError
 from celeriac._core.model.message import PRIORITY_MAX, Message, Priority, Routing, strip_broker_headers
-from celeriac._core.wire.envelope_parts import EnvelopeFields, identity_from_body, identity_from_headers
+from celeriac._core.wire.envelope_parts import identity_from_body, identity_from_headers
 from celeriac._core.wire.headers import UNREADABLE, decode_mapping, parse_header_timestamp
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import SHORT_BYTES_MAX, encode_table
@@ -47,21 +44,13 @@ _LENGTH_BYTES = 4
 _encode = msgspec.json.Encoder().encode
 
 
-class DeathRecord(NamedTuple):
-    """An entry of `x-death`: where a message was dead-lettered, why, and how often."""
-
-    queue: str
-    reason: str
-    times: int
-
-
 class DecodedDelivery(NamedTuple):
     """A decoded AMQP delivery."""
 
     message: Message
     marks: DeliveryMarks
-    deaths: Sequence[DeathRecord] = ()
-    """Latest first."""
+    death_queues: Sequence[str] = ()
+    """The queues from which the server has dead-lettered this copy, latest first."""
     delivery_count: int = 0
     """Number of earlier deliveries, as counted by a quorum queue."""
 
@@ -115,18 +104,13 @@ _ONLY_TRANSIENT = (b'{"delivery_mode": 1}', b'{"delivery_mode":1}')
 
 
 def encode_message(
-    message: Message,
-    marks: DeliveryMarks | None = None,
-    *,
-    delivery_mode: int = PERSISTENT,
-    priority: int | None = None,
+    message: Message, marks: DeliveryMarks | None = None, *, priority: int | None = None
 ) -> tuple[bytes, bytes]:
     """Return the encoded properties and the body to pass to `publish_frames`.
 
     Args:
         message: The message to encode.
         marks: The delivery marks to store in `app_id`, if any.
-        delivery_mode: 1 (transient) or 2 (persistent), unless the message's properties set it.
         priority: The AMQP priority on the target queue (see `amqp_priority`).
 
     Raises:
@@ -143,11 +127,11 @@ def encode_message(
         # receiver takes the AMQP priority 0 for None.
         may_be_fast = has_usual_properties and message.routing is None and (given is None or given == priority != 0)
         if may_be_fast:
-            mode = 1 if is_transient else delivery_mode
+            mode = 1 if is_transient else PERSISTENT
             quick = encode_properties_fast(message, marks, mode, priority)
             if quick is not None:
                 return quick, message.body
-        return _encode_properties_slow(message, marks, delivery_mode, priority), message.body
+        return _encode_properties_slow(message, marks, PERSISTENT, priority), message.body
     except (EncodeError, DecodeError, UnicodeError) as exc:
         raise BrokerRejected(f"message {message.id!r} does not fit into AMQP: {exc}") from exc
 
@@ -285,7 +269,7 @@ def decode_message(header: bytes, body: bytes, queue: str) -> DecodedDelivery:
         # A rejection has ended the call that the marks describe. A message that comes back after it counts as a new
         # one.
         return DecodedDelivery(message, NO_MARKS, (), delivery_count)
-    return DecodedDelivery(message, marks, parse_deaths(table), delivery_count)
+    return DecodedDelivery(message, marks, _death_queues(table), delivery_count)
 
 
 def _all_deaths(table: Mapping[str, Any], extra: _Extra) -> list[Death]:
@@ -328,8 +312,7 @@ def _build_message(
     content_type = sent.content_type or "application/json"
     content_encoding = sent.content_encoding or "utf-8"
     if task is None and extra.task is None:
-        parts = _parts(headers, body, content_type, content_encoding)
-        task, own_id, eta_at = identity_from_body(parts)
+        task, own_id, eta_at = identity_from_body(headers, body, content_type, content_encoding)
         task_id = task_id or own_id
 
     message_id = extra.id or task_id or sent.correlation_id
@@ -363,26 +346,6 @@ def _build_message(
     )
 
 
-def _parts(headers: bytes, body: bytes, content_type: str, content_encoding: str) -> EnvelopeFields:
-    """Build the `EnvelopeFields` that `identity_from_body` needs."""
-    return EnvelopeFields(
-        body=body,
-        content_type=content_type,
-        content_encoding=content_encoding,
-        headers=headers,
-        marker=None,
-        correlation_id="",
-        reply_to="",
-        priority=0,
-        exchange="",
-        routing_key="",
-        redelivered=False,
-        task=None,
-        id=None,
-        given=None,
-    )
-
-
 def _priority(given: int | str | None, number: int | None) -> Priority:
     """Return the priority as the caller gave it. An AMQP priority of 0 alone means None, which is encoded that way."""
     if isinstance(given, int) or given in _PRIORITY_NAMES:
@@ -408,16 +371,12 @@ def _parse_eta(eta: str | None) -> float | None:
         return None
 
 
-def parse_deaths(table: Mapping[str, Any]) -> tuple[DeathRecord, ...]:
-    """Parse the header `x-death`."""
+def _death_queues(table: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the queue of each entry of the header `x-death`."""
     entries = table.get(DEATHS)
     if not isinstance(entries, list):
         return ()
-    return tuple(
-        DeathRecord(str(entry.get("queue", "")), str(entry.get("reason", "")), parse_count(entry.get("count")))
-        for entry in entries
-        if isinstance(entry, dict)
-    )
+    return tuple(str(entry.get("queue", "")) for entry in entries if isinstance(entry, dict))
 
 
 def _unreadable_message(header: bytes, body: bytes, queue: str, reason: str) -> Message:
