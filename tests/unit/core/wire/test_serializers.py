@@ -13,6 +13,7 @@ from uuid import UUID
 
 import pytest
 
+from celeriac import group
 from celeriac._core.model.errors import ContentDisallowed, DecodeError, EncodeError
 from celeriac._core.wire.serialization.serializers import (
     JSON,
@@ -47,6 +48,15 @@ def test_json_carries_types_it_lacks_as_celery_does(value, kind, wire):
 def test_json_writes_tuples_as_arrays_and_bare_infinities():
     assert JSON.dumps((1, (2.5, None), float("inf"))) == b"[1, [2.5, null], Infinity]"
     assert JSON.loads(b"[Infinity, -Infinity]") == [float("inf"), float("-inf")]
+
+
+@pytest.mark.parametrize("has_accelerator", [True, False])
+def test_json_keeps_the_keys_of_an_empty_group_although_it_is_false(monkeypatch, has_accelerator):
+    if not has_accelerator:  # as on PyPy
+        monkeypatch.setattr("celeriac._core.wire.serialization.json._make_c_encoder", None)
+        monkeypatch.setattr("celeriac._core.wire.serialization.json._idle_encoders", [])
+    (kwargs,) = JSON.loads(JSON.dumps([{"work": group()}]))
+    assert (kwargs["work"]["task"], kwargs["work"]["kwargs"]) == ("celery.group", {"tasks": []})
 
 
 def test_json_reads_moments_as_other_languages_write_them():

@@ -202,6 +202,19 @@ def _try_encoding(value: Any) -> str:
     return "".join(encode(value, 0))
 
 
+def _with_plain_dicts(value: Any) -> Any:
+    """Return a copy of nested containers in which no dict is of a subclass.
+
+    Unlike the C encoder, the pure Python encoder writes ``{}`` for any dict that is false. A `group` without members is
+    false, although it has the keys of a signature.
+    """
+    if isinstance(value, dict):
+        return {key: _with_plain_dicts(item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [_with_plain_dicts(item) for item in value]
+    return value
+
+
 def _limit_depth(pieces: Iterable[str]) -> Iterable[str]:
     """Pass on the output of the pure Python encoder, and raise RecursionError if it is nested too deeply.
 
@@ -234,7 +247,7 @@ def _new_encoder() -> _TextEncoder:
     # Cycle detection is off, because it slows down every container. A circular value raises RecursionError.
     if _make_c_encoder is None:  # an interpreter without the C accelerator
         encoder = json.JSONEncoder(default=default, check_circular=False)
-        return lambda value, _indent: _limit_depth(encoder.iterencode(value)), markers, written
+        return lambda value, _indent: _limit_depth(encoder.iterencode(_with_plain_dicts(value))), markers, written
     return _make_c_encoder(None, default, _escape, None, ": ", ", ", False, False, True), markers, written
 
 
