@@ -18,6 +18,7 @@ its work, or do that work outside the wrapper.
 
 from __future__ import annotations
 
+import gc
 import inspect
 import logging
 import sys
@@ -31,6 +32,7 @@ from celeriac._core.execution.body import run_body
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.runs.context import get_worker_run
 from celeriac._core.runtime.event_loop import process_loop, running_loop
+from celeriac._core.system.interpreter import HAS_REFERENCE_COUNTS
 from celeriac.app.call_methods import has_bridge
 
 log = logging.getLogger("celeriac.worker")
@@ -82,6 +84,9 @@ def _skips_body(task: TaskLike, value: Any, bodies: list[Any]) -> bool:
     """
     unstarted = [weakref.ref(body) for body in bodies if _is_unstarted(body)]
     bodies.clear()
+    if unstarted and not HAS_REFERENCE_COUNTS:
+        gc.collect()  # only that clears the weak references to what was dropped
+
     # With `bodies` emptied, a dead weak reference shows that `__call__` has dropped the coroutine. A coroutine that
     # something else still holds may yet be run, for example by a loop on another thread.
     if any(body() is None or body() is value for body in unstarted):
