@@ -24,10 +24,13 @@ class Trip:
     def __init__(self, did):
         self.did = did
         self.is_paying = threading.Event()
+        self.is_revoking = False
         self.errors_of_payment = []
 
     async def pay(self):
         self.is_paying.set()
+        while self.is_revoking:  # noqa: ASYNC110 - however long that takes, it has to fall within the payment
+            await asyncio.sleep(0.001)
         await asyncio.sleep(SLOW_S)
         self.did("pay", self.errors_of_payment.pop() if self.errors_of_payment else None)
 
@@ -44,8 +47,12 @@ class Trip:
         await durable.astep("book", int)
 
     async def _revoke(self, result):
-        await self.until_paying()
-        await asyncio.to_thread(result.revoke)
+        self.is_revoking = True
+        try:
+            await self.until_paying()
+            await asyncio.to_thread(result.revoke)
+        finally:
+            self.is_revoking = False
 
     async def refund(self):
         await durable.astep("refund", self.did.later, "refund")
