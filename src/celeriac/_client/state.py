@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from celeriac._client.opening import OpenAttempts
 from celeriac._client.sealed_kv import SealedKv
-from celeriac._core.model.errors import BackendUnavailable
+from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured
 from celeriac._core.model.ids import new_seed
 from celeriac._core.model.ports import AtomicKvStore, StateBackend
 from celeriac._core.system.fork import after_fork_each
@@ -54,6 +54,19 @@ class StateConnection:
         kv = self.backend(needed_by).kv
         sealing = sealing_of(self._conf)
         return SealedKv(kv, sealing) if sealing.signs or sealing.keys.ring else kv
+
+    def open_if_any(self) -> AtomicKvStore | None:
+        """Like `open`, for a caller that can do without a state store. Return None if the app has none that it can use.
+
+        Raises:
+            BackendUnavailable: The store cannot be reached, or has refused the login. It may have what the caller needs.
+        """
+        try:
+            return self.open("an optional feature")
+        except BackendUnavailable:  # a refused login is an `ImproperlyConfigured` too
+            raise
+        except ImproperlyConfigured:
+            return None
 
     def backend(self, needed_by: str) -> StateBackend:
         """Return the open store.

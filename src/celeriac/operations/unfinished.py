@@ -17,8 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.errors import BackendUnavailable, CeleriacError, ImproperlyConfigured
-from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.errors import BackendUnavailable, CeleriacError
 from celeriac.operations.bulk import digest_of
 
 log = logging.getLogger("celeriac.operations")
@@ -78,7 +77,7 @@ def note_page(app: AppLike, path: str, params: Struct, user: str, answer: Mappin
 
 def stopped_actions(app: AppLike) -> list[UnfinishedAction]:
     """Return the unfinished actions that no browser is working on, oldest first."""
-    store = _store(app)
+    store = app._celeriac.state_store.open_if_any()
     if store is None:
         return []
     (data,) = store.get_many([_KEY])
@@ -92,7 +91,7 @@ def dismiss_action(app: AppLike, action_id: str) -> None:
 
 
 def _update(app: AppLike, change: Callable[[_Actions], object]) -> None:
-    store = _store(app)
+    store = app._celeriac.state_store.open_if_any()
     if store is None:
         return
     for _ in range(_ATTEMPTS_MAX):
@@ -104,13 +103,6 @@ def _update(app: AppLike, change: Callable[[_Actions], object]) -> None:
         if new == old or store.compare_and_set(_KEY, old, new, _KEPT_S):
             return
     raise BackendUnavailable("other consoles keep changing the list of unfinished actions; try again")
-
-
-def _store(app: AppLike) -> AtomicKvStore | None:
-    try:
-        return app._celeriac.state_store.open("unfinished actions")
-    except ImproperlyConfigured:  # there is no state store
-        return None
 
 
 def _decode(data: bytes | None) -> _Actions:

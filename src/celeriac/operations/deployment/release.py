@@ -105,6 +105,9 @@ class ReleaseOperations:
             may_redeliver: Read waiting messages even if that redelivers or reorders them, as on RabbitMQ.
         """
         broker = self._connections.broker()
+        # A refused login has to be raised here. Further on, it would be taken for an app without a state store.
+        self._connections.app._celeriac.state_store.open_if_any()
+
         check = _Check(self._connections)
         report = ReleaseReport()
 

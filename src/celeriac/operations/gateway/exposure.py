@@ -76,8 +76,8 @@ class Exposure:
             self._app._celeriac.state_store.open("the gateway").set(_KEY + task_id, task.encode(), keep_s)
 
     def _recall(self, task_id: str) -> str | None:
-        try:
-            (task,) = self._app._celeriac.state_store.open("the gateway").get_many([_KEY + task_id])
-        except ImproperlyConfigured:  # the state store is optional
+        store = self._app._celeriac.state_store.open_if_any()
+        if store is None:
             return None
+        (task,) = store.get_many([_KEY + task_id])
         return None if task is None else task.decode(errors="replace")

@@ -20,7 +20,7 @@ from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
-from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured, RightMissing
+from celeriac._core.model.errors import ImproperlyConfigured, RightMissing
 from celeriac._core.model.ports.adapter import Shortage, StoreAdapter
 from celeriac._core.model.ports.failures import FailureStore
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
@@ -158,11 +158,8 @@ class HealthOperations:
 
         It also restores the markers by which the state store recognizes the broker.
         """
-        try:
-            store = self._connections.app._celeriac.state_store.open("warnings")
-        except BackendUnavailable:
-            raise
-        except ImproperlyConfigured:  # an app need not have a state store
+        store = self._connections.app._celeriac.state_store.open_if_any()
+        if store is None:
             texts = self._warnings_without_store
         else:
             texts = store.check_scope(self._connections.broker()).warnings

@@ -28,7 +28,7 @@ from typing import NamedTuple
 import msgspec
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
+from celeriac._core.model.errors import BackendError
 from celeriac._core.model.ports import SortedStore
 from celeriac._features.durable.journals.store import StoredJournal, journals_of, revoke_journal
 from celeriac._features.durable.rules import Revocation
@@ -135,13 +135,11 @@ def revoke_descendants(app: AppLike, ancestors: Sequence[str], *, terminate: boo
 
 def descendant_journals(app: AppLike, ancestors: Sequence[str]) -> Iterator[StoredJournal]:
     """Yield the unfinished tasks that run in the name of these calls and were ever suspended. Raises BackendUnavailable."""
-    try:
-        index = app._celeriac.state_store.backend("a durable task").sorted
-    except BackendUnavailable:
-        raise
-    except ImproperlyConfigured:  # no task is durable
+    state_store = app._celeriac.state_store
+    if state_store.open_if_any() is None:  # no task is durable
         return
 
+    index = state_store.backend("a durable task").sorted
     if index is None:
         return
 
