@@ -34,3 +34,13 @@ def test_without_a_state_store_nothing_is_found(tmp_path, monkeypatch, read):
     with Celeriac(broker=f"sqlite:///{tmp_path}/celeriac.db", set_as_current=False) as app:
         app.conf.state_backend = "disabled"
         assert not read(app)
+
+
+@pytest.mark.parametrize("name", ["workers", "calls of the gateway"])
+def test_a_user_without_the_right_to_read_an_optional_key_finds_nothing(tmp_path, make_redis, name):
+    server = make_redis()
+    with server.client() as client:
+        client.execute_command("ACL", "SETUSER", "web", "on", ">secret", "~celery*", "&*", "+@all")
+    with Celeriac(broker=f"sqlite:///{tmp_path}/celeriac.db", set_as_current=False) as app:
+        app.conf.state_backend = server.url().replace("://", "://web:secret@")
+        assert not READS[name](app)

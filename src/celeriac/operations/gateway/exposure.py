@@ -11,7 +11,7 @@ from contextlib import suppress
 from hashlib import blake2s
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.errors import BackendError, ImproperlyConfigured
+from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac._core.model.ids import new_id
 
 _KEY = "exposed:"
@@ -76,8 +76,10 @@ class Exposure:
             self._app._celeriac.state_store.open("the gateway").set(_KEY + task_id, task.encode(), keep_s)
 
     def _recall(self, task_id: str) -> str | None:
-        store = self._app._celeriac.state_store.open_if_any()
-        if store is None:
+        try:
+            (task,) = self._app._celeriac.state_store.open("the gateway").get_many([_KEY + task_id])
+        except BackendUnavailable:  # including a refused login
+            raise
+        except ImproperlyConfigured:  # the state store is optional, and so is the right to read this key
             return None
-        (task,) = store.get_many([_KEY + task_id])
         return None if task is None else task.decode(errors="replace")

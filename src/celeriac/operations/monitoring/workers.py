@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from celeriac._core.control.commands import check_can_send
 from celeriac._core.control.messages import queue_of_task
-from celeriac._core.model.errors import InvalidArgument, NotFound
+from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured, InvalidArgument, NotFound
 from celeriac._core.model.runs.progress import Progress
 from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord
 from celeriac._core.wire.saferepr import saferepr
@@ -173,9 +173,12 @@ class WorkerOperations:
 
     def records(self) -> Sequence[WorkerRecord]:
         """List what the workers last wrote to the state store. Without one, and for Celery's workers, there is nothing."""
-        if self._connections.app._celeriac.state_store.open_if_any() is None:
+        try:
+            return self._connections.worker_registry().read()
+        except BackendUnavailable:  # including a refused login
+            raise
+        except ImproperlyConfigured:  # there is no state store, or no right to read the list
             return []
-        return self._connections.worker_registry().read()
 
     def lost(self, *, timeout_s: float | None = None) -> Sequence[WorkerRecord]:
         """List the workers of the last day that have been silent for 15 seconds without having shut down.
