@@ -35,12 +35,12 @@ def readable_journals(app: AppLike, task_ids: Sequence[str]) -> list[StoredJourn
 def letters_from_journals(app: AppLike, task_ids: Sequence[str]) -> list[DeadLetter]:
     """Return a letter for each failed durable task among these ids, made from the message in its journal.
 
-    A called task gets none, because only the retry of its caller resumes it. Its failed clean-up is the exception.
+    A called task gets none, because only the retry of its caller resumes it. Its failed undo is the exception.
     """
     letters = []
     for stored in readable_journals(app, task_ids):
         journal = stored.journal
-        is_own_failure = journal.caller is None or journal.has_failed_clean_up
+        is_own_failure = journal.caller is None or journal.has_failed_undo
         if journal.failure is not None and is_own_failure:
             # The time 0 keeps an action from leaving the letter out as one that is newer than the action itself.
             letters.append(DeadLetter(journal.failure.message, _FROM_JOURNAL, buried_at=0.0, failed=True))
@@ -113,7 +113,7 @@ def outermost_caller(stored: StoredJournal) -> StoredJournal:
     seen_ids = {stored.task_id}
     while (caller := stored.journal.caller) is not None and caller.task_id not in seen_ids:
         caller_journal = find_stored(stored.app, caller.task_id, caller.task)
-        if stored.journal.has_failed_clean_up or not has_open_call_of(caller_journal, stored.task_id):
+        if stored.journal.has_failed_undo or not has_open_call_of(caller_journal, stored.task_id):
             break
         stored = caller_journal
         seen_ids.add(stored.task_id)

@@ -152,7 +152,7 @@ def step_rows(task: TaskDetails, journal: JournalView, marks: Sequence[Mark]) ->
 
 
 def _step_row(entry: JournalEntry, journal: JournalView) -> TimelineRow:
-    assert entry.kind != "done"  # a view leaves out the answers of `durable.done`
+    assert entry.kind != "note"  # a view leaves them out
     state = _state_of(entry, journal)
     ended_at = entry.ended_at or entry.left_at
     is_error = entry.outcome == "error"
