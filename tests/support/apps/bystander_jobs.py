@@ -40,7 +40,7 @@ class Call(msgspec.Struct, frozen=True, omit_defaults=True, repr_omit_defaults=T
 class Note(msgspec.Struct, frozen=True):
     """Something that has happened in a task."""
 
-    event: Literal["start", "end", "clean-up"]
+    event: Literal["start", "end", "undo"]
     label: str
     stage: str
     """Which piece of its call's work this is: a try or a step."""
@@ -113,13 +113,9 @@ def make_app(recorder: Recorder, broker: str | None = None, backend: str | None 
             raise task.retry(countdown=PAUSE_S)
         return call.key
 
-    @contextmanager
-    def cleaning_up(call: Call) -> Iterator[None]:
-        try:
-            yield
-        except durable.Cancelled:
-            durable.step("undo", lambda: recorder.add([note_of("clean-up", call, "undo")]))
-            raise
+    @app.task(name="undo", shared=False)
+    def undo(call: Call):
+        recorder.add([note_of("undo", call, "undo")])
 
     def function(self, call: Call):
         work(f"try {self.request.retries}", call)
@@ -130,24 +126,21 @@ def make_app(recorder: Recorder, broker: str | None = None, backend: str | None 
         return finish(self, call)
 
     def steps(_self, call: Call):
-        with cleaning_up(call):
+        with durable.undo("first", undo.s(call)):
             durable.step("first", work, "first", call)
             durable.sleep("pause", PAUSE_S)
             durable.step("last", work, "last", call)
         return call.key
 
     async def interruptible_steps(_self, call: Call):
-        try:
+        with durable.undo("first", undo.s(call)):
             await durable.astep(durable.Step("first", interruptible=True), await_work, "first", call)
             await durable.asleep("pause", PAUSE_S)
             await durable.astep(durable.Step("last", interruptible=True), await_work, "last", call)
-        except durable.Cancelled:
-            await durable.astep("undo", lambda: recorder.add([note_of("clean-up", call, "undo")]))
-            raise
         return call.key
 
     def caller(_self, call: Call):
-        with cleaning_up(call):
+        with durable.undo("first", undo.s(call)):
             durable.step("first", work, "first", call)
             durable.call("members", signature_of(app, call.parts[0]))
             durable.step("last", work, "last", call)

@@ -136,7 +136,7 @@ def courier(file):
     except Exception:
         durable.step("second", note, file, "second")
     finally:
-        durable.step("cleanup", note, file, "cleanup")
+        durable.step("report", note, file, "report")
 
 
 @app.task(durable=True)
@@ -150,13 +150,19 @@ async def async_courier(file):
     except Exception:
         await durable.astep("second", asyncio.to_thread, note, file, "second")
     finally:
-        await durable.astep("cleanup", asyncio.to_thread, note, file, "cleanup")
+        await durable.astep("report", asyncio.to_thread, note, file, "report")
+
+
+@app.task(durable=True)
+def refund(file):
+    durable.sleep("for the bank", 0.1)
+    durable.step("refund", note, file, "refund")
 
 
 @app.task(durable=True)
 def saga(file, work):
-    durable.step("charge", note, file, "charge")
-    try:
+    with durable.undo("charge", refund.s(file)):
+        durable.step("charge", note, file, "charge")
         if work == "step":
             durable.step("gate", gate, file)
         elif work == "call":
@@ -164,16 +170,12 @@ def saga(file, work):
         else:
             durable.wait_for("go")
         durable.step("ship", note, file, "ship")
-    except durable.Cancelled:
-        durable.sleep("for the bank", 0.1)
-        durable.step("refund", note, file, "refund")
-        raise
 
 
 @app.task(durable=True)
 def booking(file, depth, awaits_approval=False):
     """Fails in the innermost of `depth` called tasks: once in a step, or by a timeout."""
-    try:
+    with durable.undo("hold", write.s(f"release {depth}", file)):
         durable.step("hold", note, file, f"hold {depth}")
         if depth:
             durable.call("inner", booking.s(file, depth - 1, awaits_approval))
@@ -181,9 +183,6 @@ def booking(file, depth, awaits_approval=False):
             durable.wait_for("approval", timeout=0.01)
         else:
             durable.step("confirm", fail_once, file)
-    except durable.Cancelled:
-        durable.step("release", note, file, f"release {depth}")
-        raise
 
 
 SLOW = durable.Step(
@@ -215,16 +214,13 @@ async def async_slow_step(file):
 def subscription(self, file, first_month=0):
     """Runs for ever. The file `release` stands for a deploy that adds a fee."""
     release = Path("release").read_text()
-    try:
+    with durable.undo("open", write.s("close", file)):
         durable.step("open", fail_once, f"{file}.opened")
         for month in range(first_month, first_month + 3):
             if release == "unguarded" or (release == "guarded" and durable.changed("fee")):
                 durable.step("fee", note, file, f"fee {month}")
             durable.step("charge", note, file, f"charge {month}")
             durable.wait_for("renewal")
-    except durable.Cancelled:
-        durable.step("close", note, file, "close")
-        raise
     return self.replace(subscription.s(file, first_month + 3))
 
 

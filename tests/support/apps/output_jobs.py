@@ -81,13 +81,15 @@ async def write_until_stopped():
         emit("closed")
 
 
-@app.task(durable=True)
-async def stoppable():
-    try:
+@app.task
+def retract(run_id):
+    emit("undone", task_id=run_id)
+
+
+@app.task(bind=True, durable=True)
+async def stoppable(self):
+    with durable.undo("answer", retract.s(self.request.id)):
         await durable.astep(durable.Step("answer", interruptible=True), write_until_stopped)
-    except durable.Cancelled:
-        await durable.astep("undo", emit, "undone")
-        raise
 
 
 @app.task

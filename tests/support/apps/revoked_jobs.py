@@ -51,11 +51,8 @@ async def async_part(name):
 
 @app.task(durable=True)
 async def answers():
-    try:
+    with durable.undo("answer", async_note.s("answer undone")):
         await durable.astep(durable.Step("answer", interruptible=True), async_part.run, "answer")
-    except durable.Cancelled:
-        note("answer undone")
-        raise
 
 
 @app.task(durable=True)
@@ -65,12 +62,8 @@ def waits():
 
 @app.task(durable=True)
 def calls(workflow, is_interruptible=False):
-    note("replayed")
-    try:
+    with durable.undo("parts", note.s("undone")):
         durable.call(durable.Step("parts", interruptible=is_interruptible), app.signature(workflow), timeout=3600)
-    except durable.Cancelled:
-        durable.step("undo", note.run, "undone")
-        raise
 
 
 @app.task
@@ -91,12 +84,14 @@ def replaces(self, workflow):
 
 
 @app.task(durable=True)
-def undoes(workflow, timeout=None, is_interruptible=False, is_shielded=False):
-    note("replayed")
+def undoes(workflow, timeout=None, is_interruptible=False, has_block=False):
+    """Reacts to an error of its call with a step in the handler, or by giving up."""
     step = durable.Step("parts", interruptible=is_interruptible)
     try:
-        with durable.shielded() if is_shielded else nullcontext():
+        with durable.undo("parts", note.s("undone")) if has_block else nullcontext():
             durable.call(step, app.signature(workflow), timeout=timeout)
-    except Exception:
+    except Exception as error:
+        if has_block:
+            durable.cancel(error)
         durable.step("undo", note.run, "undone")
         raise

@@ -26,13 +26,14 @@ def make_app(**settings) -> Celeriac:
         self.progress(3, 4, "writing rows")
         time.sleep(3600)
 
+    @app.task(name="billing.release")
+    def release(tenant):
+        pass
+
     @app.task(name="billing.refund", durable=True)
     def refund(tenant, token=""):
-        try:
+        with durable.undo("reserve", release.s(tenant)):
             return durable.wait_for("approval", timeout=86400)
-        except durable.Cancelled:
-            durable.step("undo", str, tenant)
-            raise
 
     return app
 

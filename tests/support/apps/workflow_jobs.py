@@ -43,9 +43,10 @@ def make_app(folder: str = ".", **settings) -> Celeriac:
     def flow(what="", key="none", card=None):
         if what == "event":
             durable.wait_for("approval")
-        elif what == "shielded event":
-            with durable.shielded():
-                durable.wait_for("approval")
+        elif what == "slow undo":  # only a cancellation ends its sleep, and its undo then waits for an event
+            with durable.undo("charge", flow.s("event")):
+                durable.step("charge", str)
+                durable.sleep("cooling off", DAY_S)
         elif what == "time":
             durable.sleep("cooling off", DAY_S)
         elif what == "call":

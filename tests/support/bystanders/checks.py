@@ -87,7 +87,7 @@ class Comparison:
                 yield f"{label} has no final state"
         yield from self._check_nothing_starts()
         yield from self._check_running_work()
-        yield from self._check_clean_up_is_last()
+        yield from self._check_undo_is_last()
 
     def _check_running_work(self) -> Iterator[str]:
         """A termination stops the work that is running, unless that is a batch. Other acts let ordinary work finish."""
@@ -123,17 +123,17 @@ class Comparison:
         has_begun = any(note.label == parent.parts[0].label for note in earlier_notes)
         return "celery.map" in self._trace.running_at_act or (has_begun and self._act.name != "terminate")
 
-    def _check_clean_up_is_last(self) -> Iterator[str]:
+    def _check_undo_is_last(self) -> Iterator[str]:
         notes = self._trace.notes
         for position, note in enumerate(notes):
-            if note.event == "clean-up" and self._act.name == "revoke":
+            if note.event == "undo" and self._act.name == "revoke":
                 members = _labels(self._calls[note.label].parts, follows_senders=False)
                 for label in sorted(members & {later.label for later in notes[position:]}):
-                    yield f"{label} goes on after the clean-up of {note.label}"
+                    yield f"{label} goes on after the undo of {note.label}"
         for label in sorted(self._own):
             stages = [note.stage for note in notes if note.label == label and note.event != "start"]
             if self._act.name == "revoke" and _is_durable(self._calls[label]) and stages == ["first"]:
-                yield f"{label} has neither finished nor cleaned up"
+                yield f"{label} has neither finished nor been undone"
 
     # The bystanders.
 
@@ -158,7 +158,7 @@ class Comparison:
         label = call.label
         if label in self._trace.unfinished:
             yield f"{label} has no final state"
-        if _notes_of(self._trace, label, "clean-up"):
+        if _notes_of(self._trace, label, "undo"):
             yield f"{label} was cancelled"
         yield from self._check_outcome(call)
         yield from self._check_repeats(call)
