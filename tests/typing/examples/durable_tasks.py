@@ -48,6 +48,27 @@ def blocking() -> None:
     assert_type(durable.wait_for_any({"g": int, "h": str}, timeout=60), tuple[str, Any])
     assert_type(durable.call(RETRIED, label.s(1), timeout=timedelta(hours=1)), str)
     assert_type(durable.call("i", label.s(1), propagate=False), Any)
+    with durable.undo("j", label.s(1)) as block:
+        assert_type(block, None)
+
+
+@app.task(durable=True)
+def giving_up(is_approved: bool, parcel: int | None) -> str:
+    """No return is missing: a block swallows no error, and `cancel` does not return."""
+    if parcel is None:
+        durable.cancel("no parcel")
+    with durable.undo("a", label.s(parcel)):
+        if is_approved:
+            return "shipped"
+        durable.cancel(ValueError("not approved"))
+
+
+@app.task(durable=True)
+async def giving_up_on_a_loop(is_approved: bool) -> str:
+    with durable.undo("a", label.s(1)):
+        if is_approved:
+            return "shipped"
+        await durable.acancel("not approved")
 
 
 @app.task(durable=True)
@@ -64,3 +85,7 @@ async def awaiting() -> None:
 assert_type(blocking.delay().notify("b", b"", key="click-1"), bool)
 durable.Step("a", max_retries="5")  # E: [arg-type]
 durable.step("a", charge, "text")  # E: [arg-type]
+durable.undo("a", label)  # E: [arg-type]
+durable.undo("a", charge)  # E: [arg-type]
+caught = durable.Cancelled  # E: [attr-defined]
+durable.cancel(404)  # E: [arg-type]

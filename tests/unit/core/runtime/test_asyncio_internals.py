@@ -38,18 +38,16 @@ def test_a_task_and_its_waiter_lead_to_each_other(wait):
         await asyncio.sleep(0)
         assert internals.awaited_tasks(waiter, innermost_frame(waiter.get_coro())) == [sleeper]
         assert [context[role] for _, context in internals.done_callbacks(sleeper)] == ["waiter"]
-        assert not internals.is_in_task_group(sleeper)
 
     asyncio.run(main())
 
 
 @from_python_3_11
-def test_the_groups_and_timeouts_of_asyncio_are_recognized():
+def test_the_timeouts_of_asyncio_are_recognized():
     async def main():
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(LONG_S), asyncio.TaskGroup() as group:
             member = group.create_task(asyncio.sleep(0))
-            assert internals.is_in_task_group(member)
             assert not internals.is_under_timeout(loop, member)
             assert internals.is_under_timeout(loop, asyncio.current_task())
         assert not internals.is_under_timeout(loop, asyncio.current_task())
@@ -57,9 +55,8 @@ def test_the_groups_and_timeouts_of_asyncio_are_recognized():
     asyncio.run(main())
 
 
-def test_the_groups_and_timeouts_of_anyio_are_recognized():
+def test_the_timeouts_of_anyio_are_recognized():
     async def member():
-        assert internals.is_in_task_group(asyncio.current_task())
         with anyio.fail_after(LONG_S):
             await asyncio.sleep(0)
             assert internals.is_under_timeout(asyncio.get_running_loop(), asyncio.current_task())

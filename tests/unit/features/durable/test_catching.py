@@ -22,7 +22,7 @@ def states_of(app, sandbox, did):
     """A function that runs a task which catches everything, and returns the states of its runs."""
 
     async def handle(error):
-        with suppress(BaseException), durable.shielded():
+        with suppress(BaseException):
             await durable.astep("handle", did.later, f"handled {type(error).__name__}")
 
     def states_of(catch, call):
@@ -96,12 +96,12 @@ def test_a_wait_in_a_branch_fails_the_task(states_of, did, catch):
 
 
 @EVERYWHERE
-def test_a_cancellation_can_be_caught(app, states_of, did, catch):
+def test_a_cancellation_cannot_be_caught(app, states_of, did, catch):
     async def call():
         app.revoke(current_task.request.id)
         await durable.astep("send", did.later, "sent")
 
-    assert (states_of(catch, call), did) == (["REVOKED"], ["handled Cancelled"])
+    assert (states_of(catch, call), did) == (["REVOKED"], [])
 
 
 @NEEDS_TASK_GROUP

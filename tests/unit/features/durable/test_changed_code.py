@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from contextlib import suppress
 from functools import partial
 
 import pytest
@@ -205,7 +206,7 @@ def test_a_retry_does_not_pass_over_a_refund(app, sandbox, did, release, retry, 
     result = task.delay()
     sandbox.drain()
     release.clear()
-    with pytest.raises(JournalMismatch, match="passed over the recorded clean-up 'refund'"):
+    with pytest.raises(JournalMismatch, match="passed over 'refund', which an error handler has run"):
         retry(result).get()
     assert did == ["charge", "refund"]
     report = app.operations.durable.retry(result.id, from_step="charge")
@@ -302,14 +303,13 @@ def test_each_replacement_has_new_steps_and_keys(app, sandbox, did, way):
 
 @pytest.mark.parametrize("moment", ["in the last step", "between the tasks"])
 def test_a_revocation_reaches_the_replacement(app, sandbox, did, moment):
+    close = app.task(name="close")(lambda: did("close"))
+
     @app.task(durable=True, bind=True)
     def task(self):
-        try:
+        with durable.undo("charge", close.s()):
             durable.step("charge", did, "charge")
             durable.step("last", result.revoke if moment == "in the last step" else int)
-        except durable.Cancelled:
-            durable.step("close", did, "close")
-            raise
         return self.replace(task.s().set(countdown=10))
 
     result = task.delay()
@@ -317,11 +317,14 @@ def test_a_revocation_reaches_the_replacement(app, sandbox, did, moment):
     if moment == "between the tasks":
         result.revoke()
     sandbox.advance(100)
-    assert (result.state, did) == ("REVOKED", ["charge", "close"])
+    # The first task has left its block, and the second never gets into its own.
+    assert (result.state, did) == ("REVOKED", ["charge"])
 
 
 @pytest.mark.parametrize("kind", ["def", "async def"])
 def test_a_replacement_is_no_error_and_does_not_follow_a_cancellation(app, sandbox, did, kind):
+    close = app.task(name="close")(lambda month: did(f"close {month}"))
+
     def replace(month):
         try:
             return task.replace(task.s(month + 1)) if month < 5 else None
@@ -329,17 +332,15 @@ def test_a_replacement_is_no_error_and_does_not_follow_a_cancellation(app, sandb
             did("refund")
 
     def blocking(month):
-        try:
+        with suppress(BaseException), durable.undo("open", close.s(month)):
+            durable.step("open", int)
             durable.sleep("month", 100)
-        except durable.Cancelled:
-            durable.step("close", did, f"close {month}")
         return replace(month)
 
     async def awaiting(month):
-        try:
+        with suppress(BaseException), durable.undo("open", close.s(month)):
+            await durable.astep("open", int)
             await durable.asleep("month", 100)
-        except durable.Cancelled:
-            await durable.astep("close", did.later, f"close {month}")
         return replace(month)
 
     task = app.task(durable=True, name="task")(blocking if kind == "def" else awaiting)

@@ -170,7 +170,7 @@ SENDERS = {
 
 
 @pytest.mark.parametrize("sender", SENDERS)
-def test_the_sender_of_a_cancelled_id_is_told_during_the_clean_up_and_afterwards(sandbox, did, pay, sender):
+def test_the_sender_of_a_cancelled_id_is_told_while_it_ends_and_afterwards(sandbox, did, pay, sender):
     first = pay.apply_async([100], task_id="ann")
     sandbox.advance(10)
     first.revoke()

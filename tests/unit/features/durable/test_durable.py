@@ -102,10 +102,10 @@ def test_results_and_names_of_steps_are_there_at_the_end(app, sandbox):
     def task():
         durable.sleep("until", datetime.now(timezone.utc) + timedelta(days=2))
         durable.sleep("past", datetime(2001, 1, 1, tzinfo=timezone.utc))
-        return [durable.done("until"), durable.done("later"), durable.step("later", int, "3")]
+        return durable.step("later", int, "3")
 
     began_at, result = sandbox.clock.wall(), task.delay()
-    assert result.get() == [True, False, 3]
+    assert result.get() == 3
     assert sandbox.clock.wall() - began_at == pytest.approx(2 * DAY_S, abs=5)
     assert sandbox.steps(result) == ["until", "past", "later"]
 
@@ -279,7 +279,7 @@ def test_steps_run_on_threads_that_have_the_context(app, sandbox, did):
 
 
 @pytest.mark.parametrize("caught", [Exception, BaseException])
-def test_a_suspension_outlasts_handlers_and_runs_no_cleanup_step(app, sandbox, did, caught):
+def test_a_suspension_outlasts_handlers_and_runs_no_step_in_finally(app, sandbox, did, caught):
     @app.task(durable=True, bind=True, autoretry_for=(BaseException,))
     def task(self):
         try:
@@ -288,13 +288,13 @@ def test_a_suspension_outlasts_handlers_and_runs_no_cleanup_step(app, sandbox, d
             self.retry(throw=False)
             return "swallowed"
         finally:
-            durable.step("cleanup", did, "cleanup")
+            durable.step("unlock", did, "unlock")
         return "slept"
 
     result = task.delay()
     sandbox.advance(59)
     assert (did, result.state) == ([], "PENDING")
-    assert (result.get(), did, states(sandbox, task)) == ("slept", ["cleanup"], ["SUSPENDED", "SUCCESS"])
+    assert (result.get(), did, states(sandbox, task)) == ("slept", ["unlock"], ["SUSPENDED", "SUCCESS"])
 
 
 def test_a_suspension_is_not_an_outcome_for_hooks_signals_and_unique_calls(app, sandbox, did):
@@ -655,7 +655,7 @@ def test_a_task_that_is_revoked_in_a_step_records_it_and_ends_at_its_next_call(a
 
     result = task.delay()
     sandbox.drain()
-    assert (result.state, sandbox.steps(result)) == ("REVOKED", ["a", "go"])
+    assert (result.state, sandbox.steps(result)) == ("REVOKED", ["a"])
     sandbox.advance("5 days")  # the broker has forgotten the revocation
     assert not result.notify("go")
     sandbox.advance("1 day")
@@ -704,7 +704,7 @@ def test_changed_code_keeps_values_of_steps_and_warns_of_removed_ones(app, sandb
         durable.sleep("nap", 60)
 
     def new():
-        if not durable.done("kept"):
+        if durable.changed("new first step"):
             durable.step("only for new tasks", did, "only for new tasks")
         value = durable.step("kept", did, "changed", 2)
         durable.sleep("nap", 60)
@@ -859,19 +859,15 @@ def test_eager_mode_and_plain_calls_do_not_wait(app, did):
     def blocking():
         durable.sleep("nap", DAY_S)
         durable.loop("items", lambda last: map(did, [last]))
-        return [durable.step("a", int, "1"), durable.done("a"), durable.call("b", group(child.s(2)))]
+        return [durable.step("a", int, "1"), durable.call("b", group(child.s(2)))]
 
     @app.task(durable=True)
     async def awaiting():
         await durable.asleep("nap", DAY_S)
-        return [
-            await durable.astep("a", did.later, "a", 1),
-            durable.done("a"),
-            await durable.acall("b", group(child.s(2))),
-        ]
+        return [await durable.astep("a", did.later, "a", 1), await durable.acall("b", group(child.s(2)))]
 
     values = [blocking(), blocking.apply().get(), asyncio.run(awaiting()), awaiting.apply().get()]
-    assert (values, did) == ([[1, True, [2]]] * 4, [None, None, "a", "a"])
+    assert (values, did) == ([[1, [2]]] * 4, [None, None, "a", "a"])
     with pytest.raises(RuntimeError, match="Sandbox"):
         app.task(durable=True, name="waits")(lambda: durable.wait_for("go")).apply().get()
 

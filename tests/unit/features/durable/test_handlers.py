@@ -1,4 +1,4 @@
-"""The clean-up in an error handler of the body, beside steps that are still running."""
+"""The calls in an error handler of the body, and the undos, beside steps that are still running."""
 
 import asyncio
 import contextvars
@@ -14,7 +14,7 @@ from celeriac import durable
 from celeriac._features.durable import calls
 
 SLOW_S = 0.1
-"""Far longer than a clean-up needs to overtake a step for which it does not wait."""
+"""Far longer than a refund needs to overtake a step for which it does not wait."""
 needs_task_group = pytest.mark.skipif(sys.version_info < (3, 11), reason="Python has no TaskGroup")
 
 
@@ -63,38 +63,61 @@ def trip(did):
     return Trip(did)
 
 
+@pytest.fixture
+def note(app, did):
+    """A task that does the work which its argument names."""
+    return app.task(name="note")(lambda name: did(name))
+
+
 async def in_task_group(*coroutines):
     async with asyncio.TaskGroup() as steps:
         for coroutine in coroutines:
             steps.create_task(coroutine)
 
 
-@pytest.mark.parametrize("crash", [None, "before_record", pytest.param("after_record", marks=pytest.mark.slow)])
-@pytest.mark.parametrize("clean_up", ["step", "gather", "done", "sleep", "call"])
-@pytest.mark.parametrize("cause", ["error", "revocation"])
-def test_a_clean_up_follows_the_step_that_was_running(app, sandbox, did, trip, cause, clean_up, crash):
-    @app.task
-    def refund():
-        did("refund")
+CRASHES = [None, "before_record", pytest.param("after_record", marks=pytest.mark.slow)]
 
+
+@pytest.mark.parametrize("crash", CRASHES)
+@pytest.mark.parametrize("handling", ["step", "gather", "sleep", "call"])
+def test_a_handler_follows_the_step_that_was_running(app, sandbox, did, trip, note, handling, crash):
+    @app.task(durable=True)
+    async def order():
+        try:
+            await asyncio.gather(durable.astep("book", trip.book), durable.astep("pay", trip.pay))
+            await durable.astep("confirm", did.later, "confirm")
+        except LookupError:
+            if handling == "gather":
+                await asyncio.gather(durable.astep("refund", did.later, "refund"), durable.astep("log", int))
+            elif handling == "call":
+                await durable.acall("refund", note.s("refund"))
+            elif handling == "sleep":
+                await durable.asleep("cool off", 60)
+                await trip.refund()
+            else:
+                await trip.refund()
+            await durable.asleep("replay", 60)
+
+    if crash is not None:
+        sandbox.crash_at(crash, order, step="pay")
+    result = order.delay()
+    sandbox.advance("1 hour")
+
+    assert did == (["pay", "pay", "refund"] if crash == "before_record" else ["pay", "refund"])
+    assert result.state == "SUCCESS"
+
+
+@pytest.mark.parametrize("crash", CRASHES)
+@pytest.mark.parametrize("cause", ["error", "revocation"])
+def test_an_undo_follows_the_step_that_was_running(app, sandbox, did, trip, note, cause, crash):
     @app.task(durable=True, bind=True)
     async def order(self):
         result = self.AsyncResult(self.request.id)
-        booking = durable.astep("book", trip.book) if cause == "error" else trip.be_revoked(result)
-        try:
+        with suppress(LookupError), durable.undo("pay", note.s("refund")):
+            booking = durable.astep("book", trip.book) if cause == "error" else trip.be_revoked(result)
             await asyncio.gather(booking, durable.astep("pay", trip.pay))
             await durable.astep("confirm", did.later, "confirm")
-        except (LookupError, durable.Cancelled):
-            if clean_up == "gather":
-                await asyncio.gather(durable.astep("refund", did.later, "refund"), durable.astep("log", int))
-            elif clean_up == "call":
-                await durable.acall("refund", refund.s())
-            elif clean_up == "sleep":
-                await durable.asleep("cool off", 60)
-                await trip.refund()
-            elif clean_up == "step" or durable.done("pay"):
-                await trip.refund()
-            await durable.asleep("replay", 60)
+        await durable.astep("report", int)
 
     if crash is not None:
         sandbox.crash_at(crash, order, step="pay")
@@ -106,7 +129,7 @@ def test_a_clean_up_follows_the_step_that_was_running(app, sandbox, did, trip, c
 
 
 @pytest.mark.parametrize("interruption", [None, "kill", "retry"])
-def test_a_clean_up_follows_a_step_on_a_thread_that_a_replay_reaches_late(app, sandbox, did, trip, interruption):
+def test_a_handler_follows_a_step_on_a_thread_that_a_replay_reaches_late(app, sandbox, did, trip, interruption):
     def pay():
         time.sleep(SLOW_S)
         durable.step("pay", lambda: asyncio.run(trip.pay()))
@@ -121,8 +144,7 @@ def test_a_clean_up_follows_a_step_on_a_thread_that_a_replay_reaches_late(app, s
             try:
                 booking.result()
             except LookupError:
-                if durable.done("pay"):
-                    durable.step("refund", did, "refund")
+                durable.step("refund", did, "refund")
 
     if interruption == "kill":
         sandbox.crash_at("before_record", order, step="pay")
@@ -149,14 +171,13 @@ def test_a_step_that_waits_for_its_retry_counts_as_running(app, sandbox, did):
         try:
             await asyncio.gather(durable.astep("book", book), pay())
         except LookupError:
-            if durable.done("pay"):
-                await durable.astep("refund", did.later, "refund")
+            await durable.astep("refund", did.later, "refund")
 
     order.delay().get()
     assert did == ["pay", "pay", "refund"]
 
 
-def test_a_clean_up_follows_a_step_after_an_error_of_plain_code(app, sandbox, did, trip):
+def test_a_handler_follows_a_step_after_an_error_of_plain_code(app, sandbox, did, trip):
     @app.task(durable=True)
     async def order():
         try:
@@ -170,7 +191,7 @@ def test_a_clean_up_follows_a_step_after_an_error_of_plain_code(app, sandbox, di
 
 
 @pytest.mark.parametrize("is_gathered", [False, True])
-def test_a_step_that_fails_while_the_clean_up_waits_is_not_retried_after_it(app, sandbox, did, trip, is_gathered):
+def test_a_step_that_fails_while_the_handler_waits_is_not_retried_after_it(app, sandbox, did, trip, is_gathered):
     @app.task(durable=True)
     async def order():
         try:
@@ -190,88 +211,68 @@ def test_a_step_that_fails_while_the_clean_up_waits_is_not_retried_after_it(app,
 
 
 @needs_task_group
-def test_a_revocation_does_not_make_a_task_group_cut_off_a_step(app, sandbox, did, trip):
+def test_a_revocation_does_not_make_a_task_group_cut_off_a_step(app, sandbox, did, trip, note):
     @app.task(durable=True, bind=True)
     async def order(self):
-        try:
+        with durable.undo("book", note.s("release")), durable.undo("pay", note.s("refund")):
             await in_task_group(trip.be_revoked(self.AsyncResult(self.request.id)), durable.astep("pay", trip.pay))
-        finally:
-            did((durable.done("pay"), durable.done("book")))
-            await trip.refund()
 
     result = order.delay()
     sandbox.drain()
-    assert (did, result.state) == (["pay", (True, False), "refund"], "REVOKED")
+    assert (did, result.state) == (["pay", "refund"], "REVOKED")
 
 
 @needs_task_group
-def test_a_step_that_a_task_group_has_cut_off_is_done(app, sandbox, did, trip):
+def test_a_step_that_a_task_group_has_cut_off_is_undone(app, sandbox, did, trip, note):
     @app.task(durable=True)
     async def order():
-        with suppress(Exception):
+        with suppress(Exception), durable.undo("pay", note.s("refund")):
             await in_task_group(durable.astep("book", trip.book), durable.astep("pay", asyncio.sleep, 600), start())
-        return durable.done("pay")
 
     async def start():
         await asyncio.sleep(SLOW_S)
         trip.is_paying.set()
 
-    assert order.delay().get() is True
+    order.delay().get()
+    assert did == ["refund"]
 
 
 @pytest.mark.parametrize("together", [asyncio.gather, pytest.param(in_task_group, marks=needs_task_group)])
-def test_the_steps_that_a_revocation_has_kept_from_running_are_not_done(app, sandbox, did, together):
+def test_the_steps_that_a_revocation_has_kept_from_running_are_not_undone(app, sandbox, did, note, together):
     @app.task(durable=True, bind=True)
     async def order(self):
-        await durable.astep("revoke", asyncio.to_thread, self.AsyncResult(self.request.id).revoke)
-        try:
-            await together(*(durable.astep(name, did.later, name) for name in ("book", "pay")))
-        finally:
-            await durable.astep("report", did.later, [durable.done(name) for name in ("revoke", "book", "pay")])
+        with durable.undo("revoke", note.s("undo")):
+            await durable.astep("revoke", asyncio.to_thread, self.AsyncResult(self.request.id).revoke)
+            with durable.undo("book", note.s("release")), durable.undo("pay", note.s("refund")):
+                await together(*(durable.astep(name, did.later, name) for name in ("book", "pay")))
 
     order.delay()
     sandbox.drain()
-    assert did == [[True, False, False]]
+    assert did == ["undo"]
 
 
-@pytest.mark.parametrize(("kind", "is_done"), [("retried step", True), ("call", True), ("wait", False)])
-def test_a_call_that_is_cancelled_while_it_waits_is_done_if_it_has_worked(app, sandbox, did, kind, is_done):
-    @app.task
-    def charge():
-        pass
-
+@pytest.mark.parametrize(
+    ("kind", "effects"), [("retried step", ["pay", "refund"]), ("call", ["refund"]), ("wait", ["refund"])]
+)
+def test_a_call_that_is_cancelled_while_it_waits_is_undone(app, sandbox, did, note, kind, effects):
     @app.task(durable=True, autoretry_for=(ConnectionError,), default_retry_delay=600)
     def order():
-        try:
+        with durable.undo("pay", note.s("refund")):
             if kind == "retried step":
                 durable.step("pay", did, "pay", ConnectionError())
             elif kind == "call":
-                durable.call("pay", charge.s().set(countdown=600))
+                durable.call("pay", note.s("pay").set(countdown=600))
             else:
                 durable.wait_for("pay")
-        except durable.Cancelled:
-            durable.step("report", did, durable.done("pay"))
 
     result = order.delay()
     sandbox.advance(1)
     result.revoke()
     sandbox.advance(60)
-    assert did[-1] is is_done
+    assert did == effects
 
 
-def test_a_running_step_is_not_done_outside_a_handler(app, sandbox, trip):
-    @app.task(durable=True)
-    async def order():
-        payment = asyncio.create_task(durable.astep("pay", trip.pay))
-        await trip.until_paying()
-        was_done = durable.done("pay")
-        await payment
-        return [was_done, durable.done("pay")]
-
-    assert order.delay().get() == [False, True]
-
-
-def test_the_steps_of_one_clean_up_do_not_wait_for_each_other(app, sandbox, did, trip):
+def test_the_steps_of_one_handler_do_not_wait_for_each_other(app, sandbox, did, trip):
     has_apologized = asyncio.Event()
 
     async def apologize():
@@ -290,12 +291,8 @@ def test_the_steps_of_one_clean_up_do_not_wait_for_each_other(app, sandbox, did,
     assert order.delay().get() is True
 
 
-@pytest.mark.parametrize("clean_up", ["asks", "sleeps"])
-def test_a_handler_that_asks_for_a_later_step_or_waits_also_follows_that_step(app, sandbox, did, trip, clean_up):
-    is_shipping = asyncio.Event()
-
+def test_a_handler_that_waits_also_follows_a_later_step(app, sandbox, did, trip):
     async def ship():
-        is_shipping.set()
         await asyncio.sleep(SLOW_S)
         did("ship")
 
@@ -308,18 +305,14 @@ def test_a_handler_that_asks_for_a_later_step_or_waits_also_follows_that_step(ap
         try:
             await asyncio.gather(durable.astep("book", trip.book), pay_and_ship())
         except LookupError:
-            if clean_up == "sleeps":
-                await durable.asleep("cool off", 60)
-            else:
-                await durable.astep("log", is_shipping.wait)
-            if durable.done("ship"):
-                await durable.astep("recall", did.later, "recall")
+            await durable.asleep("cool off", 60)
+            await durable.astep("recall", did.later, "recall")
 
     order.delay().get()
     assert did == ["pay", "ship", "recall"]
 
 
-def test_gather_that_returns_exceptions_lets_every_branch_end_before_the_clean_up(app, sandbox, did, trip):
+def test_gather_that_returns_exceptions_lets_every_branch_end_before_the_refund(app, sandbox, did, trip):
     async def pay_and_ship():
         await durable.astep("pay", trip.pay)
         await durable.astep("ship", did.later, "ship", turns=5)
@@ -356,7 +349,7 @@ def test_a_step_of_another_coroutine_does_not_wait(app, sandbox, did, place):
     assert load.delay().get() is True
 
 
-def test_a_step_that_blocks_a_clean_up_is_logged(app, sandbox, did, trip, caplog, monkeypatch):
+def test_a_step_that_blocks_a_handler_is_logged(app, sandbox, did, trip, caplog, monkeypatch):
     monkeypatch.setattr(calls, "_BLOCKED_WARNING_S", 0.01)
 
     async def listen():

@@ -28,7 +28,8 @@ def make_order(app, did, **options):
 
     @app.task(name="slow part", durable=True)
     def slow_part():
-        with durable.shielded():  # so it ends long after its caller's timeout
+        with durable.undo("begin", part.s(1).set(countdown=600)):  # so it ends long after its caller's timeout
+            durable.step("begin", int)
             durable.sleep("work", 600)
 
     @app.task(name="order", durable=True, **options)
@@ -207,7 +208,7 @@ def watch_last_writes(monkeypatch, on_write):
 
 
 def make_ending_task(app, did, step_count, on_end):
-    @app.task(durable=True, on_success=lambda *_: did(("is charged", durable.done("charge"))))
+    @app.task(durable=True, on_success=lambda *_: did("on_success"))
     def order():
         for _ in range(step_count):
             durable.step("charge", did, "charge")
@@ -256,7 +257,7 @@ def test_a_fault_at_a_write_of_the_success_loses_nothing(app, did, monkeypatch, 
         assert order.apply_async(task_id="id").get() == 7
         assert (faults, did.count("charge")) == ([fault], 10)
         if not expires_meanwhile:
-            assert did[-1] == ("is charged", True)
+            assert did[-1] == "on_success"
             assert len(sandbox.steps("id")) == 11
 
         sandbox.advance("2 hours")

@@ -33,7 +33,7 @@ REFUSED = {
     "chain in a group": ({}, lambda task: group(task.si(), task.si() | task.si()), "a durable task of its own"),
     "unique": ({"unique_for": 60}, lambda task: task.si(), r"durable.step\(name, charge.delay"),
     "debounced": ({"debounce": 60}, lambda task: group(task.si()), r"durable.step\(name, charge.delay"),
-    "at most once": ({"acks_late": False}, lambda task: task.si(), "give durable.call a timeout="),
+    "at most once": ({"acks_late": False}, lambda task: task.si(), "a durable.call that has a timeout="),
     "map of calls": ({"max_concurrency": 1}, lambda task: task.map([1]), r"write group\(charge.s"),
     "chunks of calls": ({"durable": True}, lambda task: task.chunks([(1,)], 1), r"write group\(charge.s"),
 }
