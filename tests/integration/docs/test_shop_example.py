@@ -290,7 +290,8 @@ def change_code(site, release):
     file = site.folder / "orders" / "tasks.py"
     code = file.read_text()
     step = (
-        f'if durable.changed("r{release}"):\n            durable.step("r{release}", is_cancelled, order_id)\n        '
+        f'if durable.changed("r{release}"):\n'
+        f'                durable.step("r{release}", is_cancelled, order_id)\n            '
     )
     changes = {
         r'(?=durable\.step\("confirm")': step,

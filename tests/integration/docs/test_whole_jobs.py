@@ -301,9 +301,9 @@ def test_the_undo_after_an_invalid_row_waits_for_the_other_chunks(importer):
 
     importer.execute("ALTER TABLE contact DROP CONSTRAINT contact_email_check")
     failures = importer.program.app.operations.failures
-    assert failures.retry(FailureFilter()).count == 1
-    # The undo has made the error final, so the retry fails with it again and imports nothing.
-    eventually(lambda: [each.message.id for each in failures.list().tasks] == [result.id], WAIT_S)
+    # The import has given up, so it is not retried, and stays among the failures.
+    assert failures.retry(FailureFilter()).count == 0
+    assert [each.message.id for each in failures.list().tasks] == [result.id]
     assert outcome(importer, importer.program.app.AsyncResult(result.id)) == ("FAILURE", 0)
 
 
