@@ -53,22 +53,20 @@ def blocking() -> None:
 
 
 @app.task(durable=True)
-def giving_up(is_approved: bool, parcel: int | None) -> str:
-    """No return is missing: a block swallows no error, and `cancel` does not return."""
+def giving_up(parcel: int | None) -> str:
+    """No return is missing, because a block swallows no error. After `cancel`, the parcel cannot be None."""
     if parcel is None:
         durable.cancel("no parcel")
     with durable.undo("a", label.s(parcel)):
-        if is_approved:
-            return "shipped"
-        durable.cancel(ValueError("not approved"))
+        return durable.call("a", label.s(parcel))
 
 
 @app.task(durable=True)
-async def giving_up_on_a_loop(is_approved: bool) -> str:
-    with durable.undo("a", label.s(1)):
-        if is_approved:
-            return "shipped"
-        await durable.acancel("not approved")
+async def giving_up_on_a_loop(parcel: int | None) -> str:
+    if parcel is None:
+        await durable.acancel(ValueError("no parcel"))
+    with durable.undo("a", label.s(parcel)):
+        return await durable.acall("a", label.s(parcel))
 
 
 @app.task(durable=True)

@@ -66,7 +66,12 @@ def trip(did):
 @pytest.fixture
 def note(app, did):
     """A task that does the work which its argument names."""
-    return app.task(name="note")(lambda name: did(name))
+
+    @app.task(name="note")
+    def task(name):
+        did(name)
+
+    return task
 
 
 async def in_task_group(*coroutines):
