@@ -158,6 +158,38 @@ def test_a_failed_task_is_retried_from_a_step(shop, page, drain):
     assert result.get(timeout=WAIT_S) == [2, 0]
 
 
+def test_a_cancellation_names_the_undo_and_a_failed_undo_is_retried(shop, page, drain):
+    refunds = []
+    refund = shop.task(name="shop.refund", shared=False)(lambda: refunds.append(1) or 1 / (len(refunds) - 1))
+
+    @shop.task(name="shop.order", durable=True, shared=False)
+    def order():
+        with durable.undo("charge", refund.s()):
+            durable.step("charge", str, "receipt")
+            durable.wait_for("approval")
+
+    result = order.delay()
+    off_loop(drain, shop)
+    page.goto("#/workflows")
+    expect(page.get_by_text('Owes the undo of "charge" (shop.refund)')).to_be_visible()
+    page.get_by_role("link", name="shop.order").click()
+    page.get_by_text("More", exact=True).click()
+    page.get_by_role("button", name="Cancel").click()
+    expect(page.get_by_role("dialog")).to_contain_text('These undos run: "charge" (shop.refund).')
+    page.get_by_role("dialog").locator("button").last.click()
+    expect(page.get_by_text("The workflow was cancelled.")).to_be_visible()
+
+    off_loop(drain, shop)
+    expect(row(page, "undo: charge")).to_contain_text("Failed")
+    expect(page.get_by_role("button", name="Cancel", include_hidden=True)).to_have_count(0)
+    look(page, "failed undo")
+    page.get_by_role("button", name="Retry", exact=True).click()
+    expect(page.get_by_text("Retried 1 workflow.")).to_be_visible()
+    off_loop(drain, shop)
+    expect(page.locator("dl.values div", has_text="Undone")).to_contain_text('"charge" (shop.refund)')
+    assert (result.state, len(refunds)) == ("REVOKED", 2)
+
+
 def test_a_call_links_to_its_task(shop, page, drain):
     basket = shop.task(name="shop.basket", durable=True, shared=False)(
         lambda: durable.call("order", shop.signature("shop.fulfil", (7,), task_id="order-7"))

@@ -18,7 +18,8 @@ as an example. Users import the types of arguments and results from this module.
 
 The modules beside them are shared. `connections.py` opens the servers, `messages.py` describes a message,
 `task_state.py` decides the state of a task, and `state_words.py` has the word for each state. `bulk.py` divides an
-action on many tasks into pages, and `unfinished.py` remembers those that were stopped halfway.
+action on many tasks into pages, and `unfinished.py` remembers those that were stopped halfway. `undos.py` says what
+a durable task owes, and what an action would do to that.
 
 Several of these packages, the command line and the console use the following terms:
 
@@ -60,7 +61,7 @@ from celeriac.operations.tasks.durable import DurableOperations
 from celeriac.operations.tasks.listing import ListedTask, TaskCount, TaskFilter, TaskList, TaskPage, ValueCounts
 from celeriac.operations.tasks.results import GroupCounts, ResultOperations, TaskStatus
 from celeriac.operations.tasks.running import CurrentRun
-from celeriac.operations.timeline.model import Failure, Mark, Timeline, TimelineRow
+from celeriac.operations.timeline.model import Failure, Mark, Timeline, TimelineRow, Undos
 from celeriac.operations.timeline.reading import TimelineOperations
 from celeriac.operations.waiting.actions import WaitingFilter
 from celeriac.operations.waiting.limits import LimitOperations, LimitStatus, LimitUse
@@ -146,6 +147,7 @@ __all__ = [
     "Timeline",
     "TimelineOperations",
     "TimelineRow",
+    "Undos",
     "ValueCounts",
     "WaitingCounts",
     "WaitingFilter",

@@ -57,14 +57,15 @@ def make_app(url: str, folder: Path) -> Celeriac:
         if page == 2 and kind == "throttled":
             raise self.retry(exc=ConnectionError("429"), countdown=0 if self.request.retries < 5 else 3600)
 
+    @app.task(name="withdraw", shared=False)
+    def withdraw(kind):
+        (folder / f"{kind}.undone").touch()
+
     @app.task(name="ingest", durable=True, shared=False)
     def ingest(kind):
         durable.call("pages", group(extract.s(kind, page) for page in range(3)))
-        try:
+        with durable.undo("pages", withdraw.s(kind)):
             durable.wait_for("review", timeout=86400)
-        except durable.Cancelled:
-            durable.step("undo", (folder / f"{kind}.undone").touch)
-            raise
 
     return app
 
@@ -268,12 +269,17 @@ def test_a_retry_counts_workflows_and_tasks(app, run, tmp_path):
 
 
 @on_both_stores
-def test_a_cancelled_workflow_cleans_up_and_an_unknown_id_is_refused(app, run, tmp_path, monkeypatch):
+def test_a_cancelled_workflow_runs_its_undo_and_an_unknown_id_is_refused(app, run, tmp_path, monkeypatch):
     ingest(app, "first", "second")
     later = app.tasks["extract"].apply_async(["good", 0], countdown=3600)
 
-    assert run("cancel", "doc-first") == ("Cancelled 1 workflow.\n", "")
-    eventually((tmp_path / "first.undone").exists, WAIT_S)
+    undo = '"pages" (withdraw)'
+    assert f"Undos owed:  {undo}\n" in run("why", "doc-first").out
+    assert run("cancel", "doc-first") == ("Cancelled 1 workflow.\n", f"Warning: 1 task: these undos run: {undo}\n")
+    eventually(lambda: app.AsyncResult("doc-first").state == "REVOKED", WAIT_S)
+    assert (tmp_path / "first.undone").exists()
+    text = run("task", "doc-first").out
+    assert (f"Undone:      {undo}\n" in text, "succeeded   undo: pages: withdraw\n" in text) == (True, True), text
 
     monkeypatch.setattr("sys.stdin", io.StringIO(f"doc-second\n{later.id}\nmisspelled\n"))
     output = run("cancel", "-", code=1)

@@ -329,14 +329,14 @@ def test_a_purge_by_remote_control_ends_a_waiting_task_with_a_warning(app, drain
     result = start(app, drain, app.tasks["fulfil"])
     assert app.control.purge() == 1
     assert (result.state, listed(app)) == ("REVOKED", [])
-    assert f"Durable task fulfil[{result.id}] was deleted, so its clean-up does not run" in caplog.text
+    assert f"Durable task fulfil[{result.id}] was deleted, and ends without its remaining steps" in caplog.text
 
 
 @on_sqlite
 def test_the_command_purge_warns_of_waiting_tasks_before_it_asks(app, drain, capsys):
     result = start(app, drain, app.tasks["fulfil"])
     assert main(["purge"], app=app) != 0
-    assert "does not clean up" in capsys.readouterr().err
+    assert "runs no undo" in capsys.readouterr().err
     assert result.state == "PENDING"
 
 
@@ -353,7 +353,7 @@ def test_a_task_whose_timer_is_deleted_is_revoked_with_its_call(app, drain, way)
     (child,) = app.operations.tasks.journal(calling.id).wait.task_ids
     plain = app.tasks["plain"].delay()
     preview = app.operations.queues.deleting("celery", WaitingFilter()).preview()
-    assert [count for text, count in preview.warnings.items() if "without its clean-up" in text] == [2]
+    assert [count for text, count in preview.warnings.items() if "runs no undo" in text] == [2]
     assert remove_all(app, way, "celery") == (4 if way == "purge" else 3)  # a purge counts the spent timer
     assert not waiting.notify("approval")
     assert drain(app) == []

@@ -103,7 +103,7 @@ def test_a_failed_import_names_the_chunk_and_its_action_resumes_it(request, tmp_
 def test_the_commands_print_the_error_once_with_the_step_and_the_input(site, capsys, undo):
     job_id = site.start("import_file", "a.csv", undo=undo)
     site.timeline(job_id, lambda timeline: has_failed(timeline) and last_run_is("FAILURE")(timeline))
-    command = "Send it again, with a new id.\n" if undo else f"retry {job_id}\n"
+    command = f"retry {job_id} --from chunks\n" if undo else f"retry {job_id}\n"
 
     for name in ("task", "why"):
         text, hint = printed(site, capsys, name, job_id)
@@ -112,6 +112,7 @@ def test_the_commands_print_the_error_once_with_the_step_and_the_input(site, cap
         assert f"{CHUNK}(upload='a.csv', chunk=17)" in text
         assert ("in parse_row" in text, "decoder.py" in text, "ChordError" in text) == (True, False, False)
         assert hint.endswith(command)
+        assert ("If so, send it again, with a new id." in hint) == undo
         assert json.loads(printed(site, capsys, name, job_id, "--json")[0])["failure"]["steps"] == ["chunks"]
 
     text, _ = printed(site, capsys, "task", job_id)

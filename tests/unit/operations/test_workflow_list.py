@@ -373,7 +373,7 @@ def test_cancelling_a_canvas_ends_its_failed_durable_step(app, sandbox, work, fl
     last = (flow("fail") | work()).delay()
     sandbox.drain()
 
-    last.revoke()  # which does not reach the step, so its clean-up is still owed
+    last.revoke()  # which does not reach the step, so it has yet to be cancelled
     sandbox.advance(60)
     assert app.operations.tasks.describe(last.id).state == "FAILURE"
 

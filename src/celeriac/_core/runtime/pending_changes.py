@@ -40,7 +40,7 @@ def _by_revoker(changes: Iterable[PendingChange]) -> list[tuple[Revoker, list[Pe
     """Group the revocations by their options.
 
     Those that terminate come first. Otherwise a durable task that the transaction both revokes and terminates, perhaps
-    through the id of its workflow, would begin to clean up, and be stopped halfway.
+    through the id of its workflow, would begin its undos, and be stopped halfway.
     """
     groups: list[tuple[Revoker, list[PendingChange]]] = []  # not a dict, because options may be lists
     for change in changes:

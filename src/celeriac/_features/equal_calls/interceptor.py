@@ -56,7 +56,7 @@ class EqualCallInterceptor(RunInterceptor):
         if caller_in(builder.fields.chain) is not None:  # its caller does not define the task, or would have refused it
             return FinalState(states.FAILURE, "ImproperlyConfigured", (describe_shared_member(message.task),))
         if builder.policy.is_durable and (delivery.slot.is_cancelled or _has_expired(message, builder)):
-            return None  # the interceptor of durable tasks ends it, and lets it clean up first if it has begun
+            return None  # the interceptor of durable tasks ends it, and lets it run its undos first if it has begun
 
         try:
             decision = self._gate.decide(is_redelivered=delivery.history > 0)

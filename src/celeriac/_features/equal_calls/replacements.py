@@ -225,8 +225,8 @@ class WatchedReplacement:
 
     def _may_start(self, record: Replacement, message: Message) -> bool:
         """Return whether a message in the broker belongs to this replacement, and will run when it is delivered."""
-        has_to_clean_up = COPY_BYTES in message.properties  # it continues a durable task
-        if record.is_revoked and self._task_id in revocable_ids(message) and not has_to_clean_up:
+        may_owe_undos = COPY_BYTES in message.properties  # it continues a durable task
+        if record.is_revoked and self._task_id in revocable_ids(message) and not may_owe_undos:
             return False
         scope = scope_of(message)
         return self._task_id in scope.watched and scope.sent_at == record.sent_at

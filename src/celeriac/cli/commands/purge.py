@@ -25,9 +25,9 @@ from celeriac.operations.deployment.clearing import StoreClearing
 from celeriac.operations.waiting.ending import may_have_waiting_tasks
 
 _LISTED_MAX = 20
-_NO_CLEAN_UP = (
-    "A durable task that is suspended in these queues does not clean up, even if it has been cancelled. "
-    "To let it, cancel it (`celeriac cancel`) and wait until a worker has ended it."
+_NO_UNDOS = (
+    "A durable task that is suspended in these queues runs no undo, even if it has been cancelled. "
+    "`celeriac workflows` shows what is owed. To run it, cancel the task and wait until a worker has ended it."
 )
 _EPILOG = """
 \b
@@ -38,7 +38,7 @@ Examples:
   celeriac -A proj purge --everything   empty a copy of a store
 
 Without --everything, claimed tasks, dead letters and schedules are not deleted (see `celeriac failures delete`). A
-durable task that waits ends without its clean-up. RabbitMQ's delay queues cannot be purged; if they hold tasks, the
+durable task that waits ends without its undos. RabbitMQ's delay queues cannot be purged; if they hold tasks, the
 exit code is 1.
 """
 
@@ -81,7 +81,7 @@ def purge(invocation: Invocation, /, options: _PurgeOptions) -> int:
     waiting = {depth.queue: depth.waiting for depth in queues.list()}
 
     if may_have_waiting_tasks(app):
-        click.echo(_NO_CLEAN_UP, err=True)
+        click.echo(_NO_UNDOS, err=True)
     if not options.force:
         total = sum(waiting.get(name, 0) for name in names)
         confirm(f"Permanently delete {counted(total, 'message')} from {', '.join(names)}?", "-f")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import click
 import msgspec
@@ -19,6 +19,7 @@ from celeriac.cli.output.text import counted, one_line
 from celeriac.cli.workflow_options import FILTER_OPTIONS, filter_options
 from celeriac.operations import FailedStep, WorkflowFilter, WorkflowGraph, WorkflowPage, WorkflowSummary
 from celeriac.operations.state_words import count_states, state_word
+from celeriac.operations.undos import join_names
 
 _ARGUMENTS_CHARS_MAX = 80
 """``--json`` has the whole arguments."""
@@ -143,13 +144,14 @@ def _show_rows(invocation: Invocation, listed: Sequence[WorkflowSummary]) -> Non
 
     for each in listed:
         state = state_word(each.state)
+        remarks = (_wait_of(each, now), _error_of(each), *_undos_of(each))
         rows.add_row(
             Text(one_line(each.id), no_wrap=True),
             Text(_title_of(each)),
             f"{state}, {state_word(REVOKED)}" if each.is_cancelled else state,
             _progress_of(each),
             "-" if each.started_at is None else f"{format_duration(now - each.started_at)} ago",
-            Text("; ".join(filter(None, (_wait_of(each, now), _error_of(each)))) or "-", "red" if each.error else ""),
+            Text("; ".join(filter(None, remarks)) or "-", "red" if each.error else ""),
         )
     display.console.print(rows)
 
@@ -186,6 +188,16 @@ def _wait_of(workflow: WorkflowSummary, now: float) -> str:
     if workflow.until_at is not None and workflow.until_at > now:
         parts.append(f"{format_duration(workflow.until_at - now)} left")
     return ", ".join(filter(None, parts))
+
+
+def _undos_of(workflow: WorkflowSummary) -> Iterator[str]:
+    """Yield texts such as ``owes the undo of "charge" (shop.refund)``."""
+    if workflow.has_given_up:
+        yield "has given up"
+    if workflow.owed_undos:
+        yield one_line(f"owes the undo of {join_names(workflow.owed_undos)}")
+    if workflow.done_undos:
+        yield one_line(f"has undone {join_names(workflow.done_undos)}")
 
 
 def _error_of(workflow: WorkflowSummary) -> str:

@@ -69,6 +69,7 @@ def task(
         "retrying": timeline.retrying,
         "action": timeline.action,
         "kept_ids": timeline.kept_ids,
+        "undos": timeline.undos,
         "notes": timeline.notes,
         "rows": timeline.rows,
         "attempts": [_attempt_to_dict(attempt) for attempt in found.attempts if attempt.number in shown_numbers],

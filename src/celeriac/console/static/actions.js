@@ -36,13 +36,13 @@ export const moveButton = (page, body, which) =>
 export const deleteQueuedButton = (page, body, which) =>
   button(page, `Delete${which}`, {
     path: "queues/delete", body, verb: "Delete", done: "Deleted",
-    consequence: "They are deleted from their queues, without any clean-up. Their state becomes Cancelled.",
+    consequence: "They are deleted from their queues, and run no undo. Their state becomes Cancelled.",
   });
 
 export const cancelButton = (page, body, which) =>
   button(page, `Cancel${which}`, {
     path: "tasks/revoke", body, verb: "Cancel", done: "Cancelled",
-    consequence: "A task that has not started will not run, and a durable task that has begun runs its clean-up. Any other run is not interrupted.",
+    consequence: "A task that has not started will not run, and a durable task that has begun stops after its current step. Any other run is not interrupted.",
   });
 
 export const terminateButton = (page, body, which) =>
@@ -66,7 +66,7 @@ export const retryWorkflowsButton = (page, body, which = "") =>
 export const cancelWorkflowsButton = (page, body, which = "") =>
   workflowButton(page, `Cancel${which}`, {
     path: "workflows/cancel", body, verb: "Cancel", done: "Cancelled",
-    consequence: "A durable task stops after its current step, and runs its clean-up. A chain, group or chord does not finish. A cancelled workflow cannot be retried.",
+    consequence: "A durable task stops after its current step. A chain, group or chord does not finish. A cancelled workflow cannot be retried.",
   });
 
 // `crypto.randomUUID` is missing on pages that are served without TLS.

@@ -12,7 +12,6 @@ import { card, idLink, stateBadge, stateStyle } from "./widgets.js";
 
 const KINDS = { workflow: "Workflow", step: "Step", loop: "Loop", sleep: "Sleep", wait_for: "Wait", call: "Call", event: "Event", task: "Task" };
 const WAIT_KINDS = ["sleep", "wait_for"];
-const STEP_KINDS = ["step", "loop", "sleep", "wait_for", "call"];
 const MARKS = { retry: "Retried", crash: "Crashed", failure: "Failed, and was retried" };
 const MEMBERS_MAX = 1000;
 const MORE_MEMBERS_FACTOR = 10;
@@ -110,7 +109,7 @@ function details(page, row) {
   // An attempt's error is that of its mark, or else the one in the head. Its value is the task's result.
   const isToldElsewhere = row.kind === "attempt" && (row.marks.length > 0 || task.failure !== null || row.state === "SUCCESS");
   const times = [row.started_at && `from ${dateTime(row.started_at)}`, row.ended_at && `until ${dateTime(row.ended_at)}`].filter(Boolean).join(" ");
-  const canRetryFromHere = STEP_KINDS.includes(row.kind) && task.failure !== null && task.kept_ids.includes(task.id);
+  const canRetryFromHere = row.can_retry_from && task.kept_ids.includes(task.id);
   return h(
     "div.details",
     field("Task", row.task_id && idLink(row.task_id)),

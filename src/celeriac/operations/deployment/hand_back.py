@@ -252,10 +252,10 @@ class _Rules:
         if not is_durable(view.message):
             return is_revoked or self._is_superseded(view)
         journals = DurableMessages(self._connections.app, [view.message])
-        # A revoked durable task that has begun needs this message to run its clean-up, which only a worker of Celeriac
+        # A revoked durable task that has begun needs this message to run its undos, which only a worker of Celeriac
         # can do. The message is therefore kept, unless the hand-back is forced.
-        is_needed_for_cleanup = bool(journals.carried()) and not self._force
-        return journals.is_spent(view.message) or (is_revoked and not is_needed_for_cleanup)
+        is_needed_for_undos = bool(journals.carried()) and not self._force
+        return journals.is_spent(view.message) or (is_revoked and not is_needed_for_undos)
 
     def _is_superseded(self, view: ScannedMessage) -> bool:
         """Return whether a worker would revoke a debounced call in favor of a later one."""

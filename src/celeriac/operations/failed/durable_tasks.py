@@ -4,13 +4,10 @@ A failure is kept for a week by default, and an operator may delete it. The jour
 after a failure, and has a message that resumes the task. If an operator names such a task after its failure is gone,
 that message takes the place of the kept one. It also does so if the task was sent by name, because nothing then tells
 its kept message from a second call, which resumes no failed task.
-
-The journal also shows when a retry cannot help: after a cancellation, and after a timeout that the body has not caught.
 """
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 
 from msgspec.structs import replace
@@ -76,31 +73,6 @@ def _lacks_identity(letter: DeadLetter) -> bool:
 def is_from_journal(letter: DeadLetter) -> bool:
     """Return whether the message of a letter comes from a journal, so that the broker cannot requeue it."""
     return letter.reason == _FROM_JOURNAL
-
-
-def timed_out_tasks(app: AppLike, journals: Sequence[StoredJournal]) -> dict[str, str]:
-    """Return, by id, why those of these tasks that have failed by a timeout are not retried.
-
-    The timeout is their own, or that of a durable task which they have called. A replay would only raise it again.
-    """
-    failures = {stored.task_id: stored.journal.failure for stored in journals if stored.journal.failure is not None}
-    origins = readable_journals(app, [failure.origin_id for failure in failures.values() if failure.origin_id])
-    origin_keys = {stored.task_id: stored.journal.failure.timed_out_key for stored in origins if stored.journal.failure}
-
-    reasons = {}
-    for task_id, failure in failures.items():
-        if failure.timed_out_key:
-            reasons[task_id] = _describe_timeout("it", "ID", failure.timed_out_key)
-        elif key := origin_keys.get(failure.origin_id):
-            reasons[task_id] = _describe_timeout("a task that it has called", failure.origin_id, key)
-    return reasons
-
-
-def _describe_timeout(subject: str, task_id: str, key: str) -> str:
-    return (
-        f"not retried, because {subject} has timed out at {key!r}, and waiting again may repeat late work or accept a "
-        f"late event; to do so all the same, use `celeriac retry {task_id} --from {shlex.quote(key)}`"
-    )
 
 
 def has_open_call_of(stored: StoredJournal, task_id: str) -> bool:

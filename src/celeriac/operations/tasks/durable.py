@@ -19,14 +19,16 @@ class DurableOperations:
         """Return the action that makes a failed task forget a step and the later ones, and retries it.
 
         The warnings of its preview name the steps that will run again, and the events that must be sent again.
-        `durable.key` returns the same keys as before.
+        `durable.key` returns the same keys as before. The undos of forgotten blocks stay owed. The failed durable
+        members of a forgotten call are cancelled if they owe undos, because nothing would resume them.
 
         Args:
             task_id: The task's id.
             from_step: The name of a step, or ``NAME#2`` for the second use of that name.
 
         Raises:
-            InvalidArgument: From the action, if the task is not durable, has not failed, or has no such step.
+            InvalidArgument: From the action, if the task is not durable, has not failed, or has no such step,
+                or if the retry would go back past an undo.
             JournalLost: From the action, if the recorded steps cannot be read.
         """
         return RetryFromStep(self._connections, self._tasks, task_id, from_step)

@@ -55,7 +55,7 @@ def finish_revoked(app: AppLike, ids: Sequence[str]) -> list[str]:
     records = zip(ids, backend.read(ids), strict=True)
     unfinished_ids = {task_id for task_id, record in records if record is None or record.state not in READY_STATES}
 
-    # A durable task gets its state after its own clean-up.
+    # A durable task gets its state after its own undos.
     unreadable_ids: set[str] = set()
     for stored in journals_of(app, sorted(unfinished_ids), unreadable_ids):
         if stored.journal.goes_on:
@@ -76,7 +76,7 @@ def _shared_backend(results: ResultConsumer) -> Backend | None:
 
 
 def _busy_ids(app: AppLike, broker: Broker, ids: Sequence[str]) -> set[str]:
-    """Return the calls whose work shows no claim: a durable task that cleans up, or a running at-most-once task."""
+    """Return the calls whose work shows no claim: a durable task that runs its undos, or a running at-most-once task."""
     busy_ids = set[str]()
     with suppress(CeleriacError):  # a revocation goes on without the journals, and warns of that
         busy_ids |= unfinished_ancestors(app, ids)

@@ -9,7 +9,9 @@ running. These cases decide what an action reports:
 | The task | In the report | Reason |
 |---|---|---|
 | It is to be terminated, and no worker confirms that. | Skipped | It is revoked all the same, but may still be running. |
-| It was picked, is durable, and has failed. | Counted, with a warning | The revocation ends it, so it cannot be retried. |
+| It is durable, and has failed. | Counted, with a warning | The revocation ends it, so it cannot be retried. |
+| It is durable, and owes undos. | Counted, with a warning | A cancellation runs them, and a termination does not. |
+| It is durable, and has given up. Or it is to be cancelled, and only its undos are left. | Skipped | The revocation would not end it. |
 | It matches, but was sent after the action began. | Left out | The operator has not seen it in the preview. |
 | The search cannot tell whether it matches. | Left out, with a warning | Only a certain match may be changed. |
 | Any other, even if its id is unknown | Counted | A revocation is stored without a search for the task. |
@@ -30,8 +32,6 @@ from celeriac.operations.tasks.listing import TaskFilter, TaskList
 from celeriac.operations.waiting.selection import UNREADABLE
 
 _NOT_TERMINATED = "it was cancelled, but no worker has confirmed that it terminated it"
-_FAILED_CANCELLED = "durable and failed: it runs its clean-up, and can then no longer be retried"
-_FAILED_TERMINATED = "durable and failed: it runs no clean-up, and can no longer be retried"
 
 
 class RevokeIds(BulkAction):
@@ -54,13 +54,7 @@ class RevokeIds(BulkAction):
         return replace(report, cursor=encode_cursor(end) if end < len(self._ids) else None)
 
     def _revoke_page(self, ids: Sequence[str], *, dry_run: bool) -> BulkReport:
-        # They are counted first, because they no longer count as failed once they are revoked.
-        failed_count = self._tasks.count_failed_durable(ids)
-        warning = _FAILED_TERMINATED if self._terminate else _FAILED_CANCELLED
-        warnings = {warning: failed_count} if failed_count else {}
-
-        skipped = {} if dry_run else _revoke(self._tasks, ids, terminate=self._terminate)
-        return BulkReport(len(ids) - len(skipped), warnings=warnings, skipped=skipped)
+        return _revoke(self._tasks, ids, terminate=self._terminate, dry_run=dry_run)
 
 
 class RevokeMatching(BulkAction):
@@ -88,16 +82,22 @@ class RevokeMatching(BulkAction):
         page = self._task_list.page("running", self._selection, limit=LISTED_MAX, cursor=list_cursor)
         # A generated id tells when its task was sent. For any other id, the start of the run is used.
         ids = [task.id for task in page.tasks if (created_at(task.id) or task.at or 0) <= began_at]
-        skipped = {} if dry_run else _revoke(self._tasks, ids, terminate=self._terminate)
+        report = _revoke(self._tasks, ids, terminate=self._terminate, dry_run=dry_run)
 
         following = None if page.cursor is None else encode_cursor((began_at, page.cursor))
         warnings = {UNREADABLE: page.unreadable} if page.unreadable else {}
-        return BulkReport(len(ids) - len(skipped), following, warnings, skipped)
+        return replace(report, cursor=following, warnings={**report.warnings, **warnings})
 
 
-def _revoke(tasks: TaskOperations, ids: Sequence[str], *, terminate: bool) -> dict[str, str]:
-    """Revoke tasks, and return those that may not have been terminated, with the reason."""
-    if terminate:
-        return dict.fromkeys(tasks.terminate(ids), _NOT_TERMINATED)
-    tasks.revoke(ids)
-    return {}
+def _revoke(tasks: TaskOperations, ids: Sequence[str], *, terminate: bool, dry_run: bool) -> BulkReport:
+    """Revoke the tasks of one page, or with `dry_run` only report on them."""
+    # The journals are read first, because the revocation changes what they say.
+    report = tasks.preview_revocation(ids, terminate=terminate)
+    skipped = dict(report.skipped)
+    revoked_ids = [task_id for task_id in ids if task_id not in skipped]
+
+    if terminate and not dry_run:
+        skipped |= dict.fromkeys(tasks.terminate(revoked_ids), _NOT_TERMINATED)
+    elif not dry_run:
+        tasks.revoke(revoked_ids)
+    return replace(report, count=len(ids) - len(skipped), skipped=skipped)

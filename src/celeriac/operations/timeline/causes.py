@@ -14,6 +14,7 @@ from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import ChordError, WaitTimeout
 from celeriac._core.model.states import FAILURE
 from celeriac._features.durable.journals.views import JournalEntry, JournalView, find_journal
+from celeriac._features.durable.rules import is_on_path
 from celeriac.operations.timeline.frames import application_frames
 from celeriac.operations.timeline.members import CallMembers, MemberReader, MemberTask
 from celeriac.operations.timeline.model import Failure, Remedy
@@ -70,7 +71,7 @@ class CauseFinder:
             # The task has to be retried from this step. If it has run further steps, which may have undone its work,
             # the workflow has to be sent again instead.
             if not step.has_failed or step.outcome == "timeout":
-                later_steps += [later.name for later in journal.steps if later.started_at > step.started_at]
+                later_steps += [later.name for later in _steps_after(step, journal)]
                 remedy = "send_again" if later_steps else "retry_from_step"
                 if not retry_step:
                     retry_task_id = task.id
@@ -118,7 +119,7 @@ class CauseFinder:
             return None, None
 
         call = self._members_of(task, journal, step, known_calls)
-        later = [each for each in journal.steps if each.started_at > step.started_at]
+        later = _steps_after(step, journal)
         has_ended_in_handler = step.outcome != "value" and bool(later) and all(each.is_in_handler for each in later)
         has_raised_again = _has_raised_again(task, step) or (call is not None and _has_passed_on(task, call))
         if has_ended_in_handler or has_raised_again:
@@ -133,6 +134,11 @@ class CauseFinder:
         if step.name in known_calls:
             return known_calls[step.name]
         return self._members.of_calls(task.id, task.root_id, journal.calls, [step.name], limit=1)[step.name]
+
+
+def _steps_after(step: JournalEntry, journal: JournalView) -> list[JournalEntry]:
+    """Return the calls that the body has made after a step. An undo is none of them."""
+    return [each for each in journal.steps if each.started_at > step.started_at and is_on_path(each.name)]
 
 
 def _has_recorded_error(step: JournalEntry) -> bool:

@@ -10,11 +10,14 @@ from msgspec import Struct
 from celeriac._core.model.runs.inspection import StackFrame
 from celeriac.operations.tasks.details import TaskDetails
 
-RowKind = Literal["workflow", "step", "loop", "sleep", "wait_for", "call", "event", "attempt", "task", "folded"]
+RowKind = Literal[
+    "workflow", "step", "loop", "sleep", "wait_for", "call", "undo", "stopping", "event", "attempt", "task", "folded"
+]
 """What a row stands for.
 
-``workflow`` is a whole durable task, and the kinds from ``step`` to ``call`` are its durable calls. ``event`` is an event
-that it has not read. ``attempt`` is one run of any other task. ``task`` is a member of a call, or a failed step of a
+``workflow`` is a whole durable task, and the kinds from ``step`` to ``call`` are its durable calls. ``undo`` is the call
+of an undo, and ``stopping`` is the wait for called tasks to stop, which comes before it. ``event`` is an event that the
+task has not read. ``attempt`` is one run of any other task. ``task`` is a member of a call, or a failed step of a
 workflow. ``folded`` stands for rows that are left out.
 """
 
@@ -23,7 +26,7 @@ Remedy = Literal["retry", "retry_from_step", "send_again"]
 
 A plain retry replays what a journal has recorded, errors too. If the task has ended with a recorded error, such as a
 timeout, it has to be retried from that step. If it has gone on after the error, it may have undone its earlier steps,
-which no retry would repeat. It then has to be sent again.
+which no retry would repeat. It then has to be sent again, as after it has given up.
 """
 
 Action = Literal["send_event", "cancel", "terminate", "retry", "retry_from_step"]
@@ -76,6 +79,8 @@ class TimelineRow(Struct, frozen=True, kw_only=True):
     """The number of all its known tasks by state."""
     folded_from: int | None = None
     """For folded rows, the value of `rows_from` that shows the first of them."""
+    can_retry_from: bool = False
+    """Whether the task has failed, and may be retried from this row."""
 
 
 class Failure(Struct, frozen=True, kw_only=True):
@@ -97,15 +102,35 @@ class Failure(Struct, frozen=True, kw_only=True):
     """How many further tasks of the same call or workflow have failed."""
     remedy: Remedy = "retry"
     later_steps: Sequence[str] = ()
-    """The steps that ran after the error was caught, such as an undo."""
+    """The steps that ran after the error was caught, and may have undone earlier ones by hand."""
+    obstacle: str = ""
+    """If a plain retry is refused, the reason and what helps instead."""
     retry_task_id: str = ""
-    """For the remedy ``retry_from_step``, the task that has recorded the error. It may be a called task."""
+    """The task that can be retried from a step, if a plain retry cannot help. It may be a called task."""
     retry_step: str = ""
-    """The step at which it has done so."""
+    """That step."""
     attempt: int | None = None
     """In `Timeline.retrying`, the number of the attempt that is due or running, from 2, if that is known."""
     attempts_max: int | None = None
     """How many attempts the task declares, if that is known."""
+
+
+class Undos(Struct, frozen=True, kw_only=True):
+    """What a durable task has to undo. Each undo is a text such as ``"charge" (shop.refund)``."""
+
+    owed: Sequence[str] = ()
+    """Those of the task and of its members that have yet to succeed."""
+    done: Sequence[str] = ()
+    dropped: Sequence[str] = ()
+    """Those that it owed when it was terminated or deleted."""
+    ending: str = ""
+    """Why it runs them, such as ``it was cancelled``, until it has ended for good."""
+    cancel_refusal: str = ""
+    """Why a cancellation would not end the task, or an empty string."""
+    cancel_effect: str = ""
+    """What an operator should know before a cancellation, or an empty string."""
+    terminate_effect: str = ""
+    """The same for a termination."""
 
 
 class Timeline(Struct, frozen=True, kw_only=True):
@@ -125,5 +150,6 @@ class Timeline(Struct, frozen=True, kw_only=True):
     """The one thing that an operator would most likely do now, or None if no action fits."""
     kept_ids: Sequence[str]
     """The kept failures to retry or delete: the task's own, or else those of the failed steps of its workflow."""
+    undos: Undos = Undos()
     notes: Sequence[str]
     """Sentences that say what is missing, and why."""

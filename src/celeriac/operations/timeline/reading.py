@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
 from celeriac._client.hidden import hides_any
-from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.errors import CeleriacError, InvalidArgument
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 from celeriac._core.model.states import FAILURE, IGNORED, READY_STATES, REVOKED, SUCCESS
 from celeriac._core.monitoring.shown_calls import ShownCall, read_map
+from celeriac._features.durable.journals.store import StoredJournal, find_stored
 from celeriac._features.durable.journals.views import HIDDEN_TEXT, JournalView, find_journal
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed.failures import FailureOperations
+from celeriac.operations.failed.obstacles import find_obstacle, steps_to_retry_from
 from celeriac.operations.failed.selection import DeadTask
 from celeriac.operations.state_words import DEAD, PARKED, count_states
 from celeriac.operations.task_state import FAILED_STATES
@@ -21,14 +24,16 @@ from celeriac.operations.tasks.details import TaskDetails, TaskOperations
 from celeriac.operations.timeline import rows
 from celeriac.operations.timeline.causes import CauseFinder
 from celeriac.operations.timeline.members import CallMembers, MemberReader, MemberTask
-from celeriac.operations.timeline.model import Action, Failure, Timeline, TimelineRow
+from celeriac.operations.timeline.model import Action, Failure, Timeline, TimelineRow, Undos
 from celeriac.operations.timeline.retries import RetryFinder
+from celeriac.operations.undos import debtors_of, effect_of_revocation, name_done_undos, name_undos, why_not_revoked
 from celeriac.operations.workflows.canvases import Canvases
 from celeriac.operations.workflows.graph import FailedStep
 
 MEMBERS_DEFAULT = 10
 MEMBERS_MAX = 1000
 _TEXT_CHARS_MAX = 500
+_CALL_KINDS = frozenset({"call", "undo"})
 _ENDED_STATES = frozenset({*READY_STATES, IGNORED, DEAD})
 
 _HISTORY_IS_OFF = (
@@ -36,7 +41,7 @@ _HISTORY_IS_OFF = (
     "To record it, start the workers with --task-history, or set worker_task_history = True."
 )
 _HISTORY_HAS_EXPIRED = "The task history has {what}, so {missing} may be missing. It has expired, or was not recorded."
-_CANCELLATION_IS_DUE = "It was cancelled after it had failed, and cleans up when a worker takes it."
+_CANCELLATION_IS_DUE = "It was cancelled after it had failed, and ends when a worker takes it."
 _STEPS_HAVE_EXPIRED = "The task has succeeded, and its steps have expired (result_expires)."
 
 
@@ -93,6 +98,7 @@ class TimelineOperations:
         if fold:
             own_rows = rows.folded(own_rows, rows_from)
 
+        stored = None if journal is None else self._stored(task.id)
         calls: dict[str, CallMembers] = {}
         if journal is not None:
             calls = self._members_of(task, journal, own_rows, members_max)
@@ -101,6 +107,10 @@ class TimelineOperations:
             if journal.current_message is not None:  # the task has begun to run
                 own_rows.insert(0, rows.workflow_row(task, marks, started_at, ended_at))
 
+        if stored is not None and stored.journal.failure is not None and task.state in FAILED_STATES:
+            row_keys = {f"step:{key}" for key in steps_to_retry_from(stored)}
+            own_rows = [replace(row, can_retry_from=row.key in row_keys) for row in own_rows]
+
         failed_steps = self._failed_steps(task)
         failed_members = self._read_failed(failed_steps[:members_max])
         failure = None
@@ -108,8 +118,12 @@ class TimelineOperations:
             first = failed_members[0]
             first_journal = find_journal(self._connections.app, first.id, with_texts=True)
             failure = self._causes.failure_of(first, first_journal, {}, other_count=len(failed_steps) - 1)
+            if len(failed_steps) == 1 and first_journal is not None:
+                failure = _with_obstacle(failure, self._stored(first.id), task.id)
         elif task.state in FAILED_STATES:
             failure = self._causes.failure_of(_as_member(task, letter, ended_at), journal, calls)
+            failure = _with_obstacle(failure, stored, task.id)
+        undos = Undos() if stored is None or journal is None else _undos_of(stored, journal)
 
         is_kept = letter is not None or task.state in {DEAD, PARKED}
         kept_ids = [task.id] if is_kept else [step.id for step in failed_steps if step.can_retry]
@@ -121,9 +135,18 @@ class TimelineOperations:
             failure=failure,
             retrying=None if task.state in _ENDED_STATES else self._retries.retry_for(task),
             action=self._action_for(task, failure, kept_ids),
+            undos=undos,
             kept_ids=kept_ids,
             notes=list(self._notes_on(task)),
         )
+
+    def _stored(self, task_id: str) -> StoredJournal | None:
+        """Return a journal with its pages, or None if it cannot be read."""
+        with suppress(CeleriacError):  # as for its view
+            stored = find_stored(self._connections.app, task_id)
+            stored.read_pages()
+            return stored
+        return None
 
     def _letter_of(self, task: TaskDetails) -> DeadTask | None:
         # A broker without an index of failures would have to be searched on each refresh of the page.
@@ -137,7 +160,7 @@ class TimelineOperations:
         self, task: TaskDetails, journal: JournalView, shown: Sequence[TimelineRow], members_max: int
     ) -> dict[str, CallMembers]:
         root_id = task.attempts[-1].run.root_id if task.attempts else None
-        names = {row.name for row in shown if row.kind == "call"}
+        names = {row.name for row in shown if row.kind in _CALL_KINDS}
         return self._members.of_calls(task.id, root_id, journal.calls, names, members_max)
 
     def _with_details(
@@ -148,14 +171,17 @@ class TimelineOperations:
             return row
 
         row = rows.with_attempts(row, task.attempts)
-        if row.kind != "call":
+        if row.kind not in _CALL_KINDS:
             return row
 
         call = calls[row.name]
+        # The state of an undo's only task says more than its row does only while that task waits.
+        is_count_needed = row.kind == "call" or row.state not in READY_STATES
+        counts = count_states(call.states) if is_count_needed else ""
         has_failed_member = FAILURE in call.states
         return replace(
             row,
-            summary=", ".join(filter(None, (count_states(call.states), row.summary))),
+            summary=", ".join(filter(None, (counts, row.summary))),
             error=None if has_failed_member else row.error,  # the member's row has it, without the ChordError
             members=[self._member_row(member, is_hidden=row.name in hidden_names) for member in call.first],
             member_states=call.states,
@@ -231,6 +257,8 @@ class TimelineOperations:
         journal = task.journal
         if journal is None:
             return "terminate" if task.why.kind == "running" else "cancel"
+        if journal.ending:  # only its undos are left
+            return None
         waits_for_event = journal.wait is not None and bool(journal.wait.events)
         return "send_event" if waits_for_event else "cancel"
 
@@ -250,6 +278,42 @@ class TimelineOperations:
                 yield _HISTORY_HAS_EXPIRED.format(what="no run of this task", missing=missing)
             else:
                 yield _HISTORY_IS_OFF.format(missing=missing)
+
+
+def _undos_of(stored: StoredJournal, view: JournalView) -> Undos:
+    journal = stored.journal
+    done = name_done_undos(stored)
+    refusal = why_not_revoked(journal, terminate=False)
+    if journal.is_over or journal.revocation == "terminate":
+        return Undos(done=done, dropped=name_undos([stored], stored.task_id), cancel_refusal=refusal)
+
+    debtors = debtors_of(stored)
+    return Undos(
+        owed=name_undos(debtors, stored.task_id),
+        done=done,
+        ending=view.ending if journal.goes_on or journal.failure is not None else "",
+        cancel_refusal=refusal,
+        cancel_effect="" if refusal else effect_of_revocation(stored, debtors, terminate=False),
+        terminate_effect=effect_of_revocation(stored, debtors, terminate=True),
+    )
+
+
+def _with_obstacle(failure: Failure, stored: StoredJournal | None, task_id: str) -> Failure:
+    """Make the remedy of a failure agree with what `celeriac retry` says of its task."""
+    obstacle = None if stored is None else find_obstacle(stored)
+    if obstacle is None:
+        return failure
+
+    # Steps after the error may have undone earlier ones by hand. A retry from a step is then possible, but not proposed.
+    later_steps = failure.later_steps if obstacle.step else ()
+    return replace(
+        failure,
+        remedy="retry_from_step" if obstacle.step and not later_steps else "send_again",
+        later_steps=later_steps,
+        obstacle=obstacle.describe(task_id),
+        retry_task_id=obstacle.task_id,
+        retry_step=obstacle.step,
+    )
 
 
 def _retry_action(failure: Failure | None, *, is_own_failure: bool) -> Action | None:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from celeriac._core.model.states import FAILURE, IGNORED, RETRY, REVOKED, SUCCESS, SUSPENDED
 from celeriac._core.monitoring.history import INTERRUPTED
 from celeriac._features.durable.journals.views import JournalEntry, JournalEvent, JournalView
-from celeriac._features.durable.rules import StepOutcome
+from celeriac._features.durable.rules import MEMBERS_KEY, StepOutcome, is_forgotten_block, undone_block
 from celeriac.operations.state_words import RUNNING, TIMED_OUT, UNFINISHED, count_states
 from celeriac.operations.tasks.details import TaskAttempt, TaskDetails
 from celeriac.operations.timeline.model import Mark, TimelineRow
@@ -157,7 +157,7 @@ def _step_row(entry: JournalEntry, journal: JournalView) -> TimelineRow:
     ended_at = entry.ended_at or entry.left_at
     is_error = entry.outcome == "error"
 
-    return TimelineRow(
+    row = TimelineRow(
         key=f"step:{entry.name}",
         kind=entry.kind,
         name=entry.name,
@@ -169,6 +169,15 @@ def _step_row(entry: JournalEntry, journal: JournalView) -> TimelineRow:
         value=None if is_error else entry.text,
         error=entry.text if is_error else None,
     )
+
+    if entry.name == MEMBERS_KEY:
+        return replace(row, kind="stopping", name="Waiting for called tasks to stop")
+    block_key = undone_block(entry.name)
+    if block_key is None:
+        return row
+
+    origin = "for a block from before the retry" if is_forgotten_block(block_key) else ""
+    return replace(row, kind="undo", summary=", ".join(filter(None, (entry.undo_task, origin, row.summary))))
 
 
 def _state_of(entry: JournalEntry, journal: JournalView) -> str:

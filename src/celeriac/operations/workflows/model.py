@@ -65,11 +65,19 @@ class WorkflowSummary(Struct, frozen=True, kw_only=True):
     """The task to which such an event has to be sent. It differs from `id` if the filter has found a called task."""
     error: WorkflowError | None = None
     is_cancelled: bool = False
-    """Whether it was cancelled, and has yet to finish its clean-up."""
+    """Whether it was cancelled, and has yet to end."""
+    owed_undos: Sequence[str] = ()
+    """The undos that a durable task owes itself, without those of its members, such as ``"charge" (shop.refund)``."""
+    done_undos: Sequence[str] = ()
+    """Those that have succeeded."""
+    has_given_up: bool = False
+    """Whether a durable task has failed with the error that it gave to `durable.cancel`. It can only be deleted."""
+    can_cancel: bool = True
+    """False for a durable task that has given up, has failed in an undo, or only finishes its undos after a return."""
     is_found_by_member: bool = False
     """Whether the search has matched only the arguments of one of its members. An action on a filter then leaves it out."""
     can_retry: bool = False
-    """Whether a failure of it is kept."""
+    """Whether a failure of it is kept, and it has not given up."""
 
 
 class WorkflowPage(Struct, frozen=True, kw_only=True):

@@ -1,21 +1,44 @@
-"""Adding to the row of an open durable task what its journal lacks: its progress, and the error that it retries."""
+"""Adding to the row of a durable task what takes further requests: its progress, the error that it retries, its undos."""
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from msgspec.structs import replace
 
+from celeriac._core.model.errors import JournalLost
 from celeriac._core.model.message import Record
 from celeriac._core.model.runs.progress import Progress
 from celeriac._core.model.states import RETRY
+from celeriac._features.durable.journals.store import StoredJournal
 from celeriac._features.durable.rules import Journal, SentCall
 from celeriac.operations.connections import Connections
 from celeriac.operations.tasks.details import result_text
+from celeriac.operations.undos import name_done_undos, name_undos, why_not_revoked
 from celeriac.operations.workflows.calls import awaited_call, find_retried_member, unfinished_members
 from celeriac.operations.workflows.matching import WorkflowQuery
 from celeriac.operations.workflows.model import WorkflowError, WorkflowSummary
 
 _MEMBERS_MAX = 5000
 """For how many members of calls one reader reads whether they have ended. Rows beyond that show no progress."""
+
+
+def with_undos(row: WorkflowSummary, stored: StoredJournal) -> WorkflowSummary:
+    """Return the row of a task with what it owes and has undone. Only a task with blocks has its pages read."""
+    journal = stored.journal
+    row = replace(
+        row,
+        has_given_up=journal.has_given_up,
+        can_retry=row.can_retry and not journal.has_given_up,
+        can_cancel=not why_not_revoked(journal, terminate=False),
+    )
+    if not journal.has_blocks:
+        return row
+
+    with suppress(JournalLost):  # its next run reports the loss
+        stored.read_pages()
+        return replace(row, owed_undos=name_undos([stored], row.id), done_undos=name_done_undos(stored))
+    return row
 
 
 class ProgressReader:

@@ -51,9 +51,10 @@ const hasFailedStep = ({ id, kept_ids: keptIds }) => keptIds.length > 0 && !kept
 
 // The actions
 
-function effectOfCancelling({ durable, kept_ids: keptIds }) {
-  if (durable?.end === "FAILURE") return "It runs its clean-up, and can then no longer be retried.";
-  if (durable?.has_begun) return "It stops after its current step, and runs its clean-up.";
+function effectOfCancelling({ durable, undos, kept_ids: keptIds }) {
+  const effect = undos.cancel_effect && sentence(undos.cancel_effect);
+  if (durable?.end === "FAILURE" && effect) return effect;
+  if (durable?.has_begun) return `It stops after its current step. ${effect || "So far it owes no undo."}`;
   return keptIds.length ? "It will not finish, and can no longer be retried." : "It will not run.";
 }
 
@@ -67,11 +68,11 @@ function cancelButton(page, task) {
   });
 }
 
-const terminateButton = (page, { id }) =>
+const terminateButton = (page, { id, undos }) =>
   action(page, "Terminate", {
     path: "task/revoke",
     body: { id, terminate: true },
-    confirm: ["Terminate this task?", "It is stopped in the middle of its work, and cancelled. It cannot be retried."],
+    confirm: ["Terminate this task?", `It is stopped in the middle of its work, and cancelled. It cannot be retried. ${undos.terminate_effect && sentence(undos.terminate_effect)}`.trim()],
     done({ terminated }) {
       if (!terminated) throw new Error("the task was cancelled, but no worker has confirmed that it terminated it");
       return "The task was terminated.";
@@ -99,16 +100,17 @@ const BUTTONS = {
 
 /** The names of all actions that are possible, besides the one that the server proposes. */
 function otherActions(page, task) {
-  const { id, action: proposed, state, why, queue, durable, running, kept_ids: keptIds } = task;
+  const { id, action: proposed, state, why, queue, durable, running, undos, kept_ids: keptIds } = task;
   // A durable task is also RUNNING while it waits for a call, a limit or a retry. There is then no run to terminate.
   const isOnWorker = state === "RUNNING" && (durable === null || running !== null);
   const isFailedCanvas = state !== "REVOKED" && (hasFailedStep(task) || (keptIds.length > 0 && isWorkflow(page)));
   const isUnfinished = proposed !== null && !keptIds.length;
+  const canBeCancelled = (isUnfinished && (state !== "RUNNING" || durable !== null)) || isFailedCanvas || durable?.end === "FAILURE";
   const possible = {
-    retry: keptIds.length > 0,
-    send_event: durable !== null && !["SUCCESS", "REVOKED"].includes(durable.end),
+    retry: keptIds.length > 0 && !task.failure?.obstacle,
+    send_event: durable !== null && !["SUCCESS", "REVOKED"].includes(durable.end) && !undos.ending && !undos.cancel_refusal,
     run_now: why.kind === "not_due" && Boolean(queue),
-    cancel: (isUnfinished && (state !== "RUNNING" || durable !== null)) || isFailedCanvas || durable?.end === "FAILURE",
+    cancel: canBeCancelled && !undos.ending && !undos.cancel_refusal,
     terminate: isOnWorker,
     terminate_and_keep: isOnWorker,
     delete: keptIds.includes(id),
@@ -163,6 +165,10 @@ function values(task) {
     ["Result", resultOf(task)],
     ["Cause", task.result?.state === "REVOKED" && task.result.text],
     [`State ${task.result?.state}`, isCustomState && task.result.text],
+    ["Ending", task.undos.ending && sentence(task.undos.ending)],
+    ["Undos owed", task.undos.owed.join("\n")],
+    ["Undone", task.undos.done.join("\n")],
+    ["Not undone", task.undos.dropped.join("\n")],
   ];
   const shown = rows.filter(([, text]) => text);
   return shown.length > 0 && h("dl.values", shown.map(([label, text]) => h("div", h("dt", label), h("dd", h("pre", text)))));
@@ -173,8 +179,10 @@ const quoted = (names) => names.map((name) => `“${name}”`).join(", ");
 function advice({ id, action: proposed, failure, durable, kept_ids: keptIds }) {
   if (failure.later_steps.length) {
     const steps = quoted(failure.later_steps.slice(0, 3));
-    return `The workflow caught the error and ran ${steps}, which may have undone earlier steps. No retry repeats those, so fix the cause and send the workflow again, with a new id.`;
+    const otherwise = failure.obstacle ? ` If nothing was undone, retry from ${quoted([failure.retry_step])} instead.` : "";
+    return `The workflow caught the error and ran ${steps}, which may have undone earlier steps. No retry repeats those, so fix the cause and send the workflow again, with a new id.${otherwise}`;
   }
+  if (failure.obstacle && !failure.retry_step) return `A retry cannot help, because ${failure.obstacle}.`;
   if (proposed === "retry_from_step") return `The error is recorded, so a plain retry would fail again. Fix the cause, and retry from ${quoted([failure.retry_step])}.`;
   if (failure.remedy !== "retry") return "Another task has recorded the error, so a retry here would fail again. Fix the cause, and send the workflow again.";
   if (proposed !== "retry") return "It is not kept, so it cannot be retried here. Send it again once the cause is fixed.";

@@ -1,6 +1,6 @@
 // The list of workflows: durable tasks with what they have called, and chains, groups and chords.
 
-import { cancelWorkflowsButton, retryWorkflowsButton, sendEventButton } from "../actions.js";
+import { cancelWorkflowsButton, deleteButton, retryWorkflowsButton, sendEventButton } from "../actions.js";
 import { unreadableNotice } from "../bulk.js";
 import { h } from "../dom.js";
 import { count, dateTime, sentence } from "../format.js";
@@ -41,20 +41,26 @@ function errorLines({ state, error: { text, task_id: id, call, other_count: othe
   ];
 }
 
+const undoLine = (label, names) => names.length > 0 && h("div.faint.two-lines", { title: names.join(", ") }, `${label} ${names.join(", ")}`);
+
 const statusCell = (workflow) => [
-  workflow.is_cancelled && h("div", "Cancelled, and cleaning up"),
+  workflow.is_cancelled && h("div", "Cancelled, and about to end"),
+  workflow.has_given_up && h("div", "Has given up"),
   workflow.waits_for && h("div.two-lines", `Waits for ${workflow.waits_for}`),
   workflow.until_at && h("div.faint", `until ${dateTime(workflow.until_at)}`),
   workflow.error && errorLines(workflow),
+  undoLine("Owes the undo of", workflow.owed_undos),
+  undoLine("Has undone", workflow.done_undos),
 ];
 
-function rowButtons(page, { id, kind, state, events, recipient_id: recipientId, can_retry: canRetry, is_cancelled: isCancelled }) {
+function rowButtons(page, { id, kind, state, events, recipient_id: recipientId, can_retry: canRetry, can_cancel: canCancel, is_cancelled: isCancelled, has_given_up: hasGivenUp }) {
   const canDismiss = kind === "canvas" && FAILED_STATES.includes(state) && !canRetry;
   const found = [
     recipientId && sendEventButton(page, recipientId, events),
     canRetry && retryWorkflowsButton(page, { ids: [id] }),
     canDismiss && action(page, "Dismiss", { path: "workflows/dismiss", body: { id }, done: () => "The workflow was dismissed." }),
-    state !== "SUCCESS" && !isCancelled && !canDismiss && cancelWorkflowsButton(page, { ids: [id] }),
+    hasGivenUp && deleteButton(page, { ids: [id] }),
+    state !== "SUCCESS" && canCancel && !isCancelled && !canDismiss && cancelWorkflowsButton(page, { ids: [id] }),
   ];
   return found.some(Boolean) && h("div.actions", found);
 }

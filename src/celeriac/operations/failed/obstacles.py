@@ -1,0 +1,132 @@
+"""Finding out whether the retry of a failed durable task can help, and what can if it does not.
+
+A retry replays the journal, and repeats only the steps whose errors have ended the last run. It would fail in the same
+way in these cases, each of which is an *obstacle*:
+
+| What has happened | What helps |
+|---|---|
+| The body has not caught a timeout. | A retry from that step |
+| The body has made further calls after an error, which has recorded it for good, and has then raised it. | A retry from that step |
+| The task has given up with `durable.cancel`, and has done its undos. | A task with a new id |
+| The task has passed on the error of a member that has an obstacle, or that was cancelled. | What helps that member, or else a retry from the call |
+
+A retry from a step is not always possible either. The steps keep their idempotency keys, so a charge that has been
+refunded would not be made again, and the task would go on without it. No retry may therefore go back past an undo.
+"""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import suppress
+
+from msgspec import Struct
+
+from celeriac._core.model.errors import JournalLost
+from celeriac._core.model.ids import is_derived
+from celeriac._core.model.states import SUCCESS
+from celeriac._features.durable import rules
+from celeriac._features.durable.journals.store import StoredJournal
+from celeriac.operations.failed.durable_tasks import readable_journals
+
+_NESTING_MAX = 10
+"""Tasks with fixed ids can call each other in a circle."""
+
+
+class Obstacle(Struct, frozen=True):
+    """Why a plain retry would fail again."""
+
+    cause: str
+    """Such as ``it has timed out at 'approval'``."""
+    remedy: str
+    """The words that lead to the command, or the whole advice if there is no `step`."""
+    task_id: str = ""
+    step: str = ""
+    """The step of `task_id` from which a retry helps and is allowed, or an empty string."""
+
+    def describe(self, own_id: str) -> str:
+        """Return the cause and the remedy. ``ID`` stands for `own_id`, so that many tasks can share one warning."""
+        if not self.step:
+            return f"{self.cause}; {self.remedy}"
+        task_id = "ID" if self.task_id == own_id else self.task_id
+        return f"{self.cause}; {self.remedy}, use `celeriac retry {task_id} --from {shlex.quote(self.step)}`"
+
+
+def steps_to_retry_from(stored: StoredJournal) -> list[str]:
+    """Return the keys of the steps from which a failed task may be retried. Its pages must have been read."""
+    journal = stored.journal
+    if journal.is_over:
+        return []
+
+    # Every retry from a step forgets the open entries, so an undo that has begun and failed leaves only itself.
+    open_undos = [key for key in journal.open_steps if rules.undone_block(key) is not None]
+    if open_undos or journal.body_end is not None:
+        return open_undos
+
+    # The steps of a block are recorded before its undo.
+    keys: list[str] = []
+    for key in stored.steps:
+        if rules.undone_block(key) is not None:
+            keys.clear()
+        elif rules.is_on_path(key):
+            keys.append(key)
+    return [*keys, *filter(rules.is_on_path, journal.open_steps)]
+
+
+def find_obstacle(stored: StoredJournal, depth: int = 0) -> Obstacle | None:
+    """Return why the retry of a task cannot help, or None if it can. Raises BackendUnavailable.
+
+    `depth` is the number of calls between the task that the operator has named and this one.
+    """
+    journal = stored.journal
+    subject = "a task that it has called" if depth else "it"
+    if journal.has_given_up:
+        return Obstacle(f"{subject} has given up with durable.cancel", "send a task with a new id instead")
+    if journal.is_over and journal.end != SUCCESS:
+        return Obstacle(f"{subject} was cancelled", "send a task with a new id instead")
+
+    failure = journal.failure
+    if failure is None or journal.is_cancellation_due:
+        return None
+
+    if key := failure.timed_out_key:
+        cause = f"{subject} has timed out at {key!r}, and waiting again may repeat late work or accept a late event"
+        return _from_step(stored, key, cause, "to do so all the same")
+    if key := failure.final_key:
+        cause = f"{subject} has made further calls after the error of {key!r}, so a replay would raise that error again"
+        return _from_step(stored, key, cause, "to repeat that step")
+    return _obstacle_of_members(stored, depth) if depth < _NESTING_MAX else None
+
+
+def _obstacle_of_members(stored: StoredJournal, depth: int) -> Obstacle | None:
+    """Return the obstacle of a member whose error has failed a task."""
+    journal = stored.journal
+    assert journal.failure is not None
+
+    for key, progress in journal.open_steps.items():
+        # If the body has raised an error of its own instead, a repair of the body may help. It cannot catch an undo's.
+        is_passed_on = bool(journal.failure.origin_id) or rules.undone_block(key) is not None
+        if progress.sent is None or not progress.is_reopened or not is_passed_on:
+            continue
+
+        for member in readable_journals(stored.app, progress.sent.task_ids):
+            obstacle = find_obstacle(member, depth + 1)
+            if obstacle is None:
+                continue
+            if obstacle.step:
+                return obstacle
+            # A member whose id was chosen would find its old journal again.
+            if not is_derived(member.task_id):
+                return Obstacle(obstacle.cause, "cancel the task, and send one with new ids instead")
+            return _from_step(stored, key, obstacle.cause, "to send the tasks of that call anew")
+    return None
+
+
+def _from_step(stored: StoredJournal, key: str, cause: str, purpose: str) -> Obstacle:
+    """Return an obstacle that a retry from a step removes, unless that retry would be refused."""
+    with suppress(JournalLost):  # the retry from the step reports the loss
+        if stored.journal.has_blocks:
+            stored.read_pages()
+
+    if stored.journal.has_blocks and key not in steps_to_retry_from(stored):
+        return Obstacle(f"{cause}, and an undo has run since", "cancel the task, and send one with a new id instead")
+    return Obstacle(cause, purpose, stored.task_id, key)

@@ -1,0 +1,135 @@
+"""What an operator is told about the undos of a durable task.
+
+A task that has charged a card may owe a refund. Whether that runs depends on what the operator does next: a cancellation
+runs it, and a termination or a deletion does not. So each of these actions first says what is owed, by the task itself
+and by the durable tasks that it has called. Only the names of blocks and tasks are shown, and never arguments.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import BackendUnavailable
+from celeriac._features.durable import rules
+from celeriac._features.durable.journals.store import StoredJournal, journals_of
+from celeriac._features.durable.journals.views import describe_block
+from celeriac._features.durable.rules import Journal
+from celeriac._features.durable.stopping import journals_that_owe
+
+_NAMED_MAX = 10
+_GIVEN_UP = "it has given up and has done its undos, so it stays failed; to remove it from the list, delete its failure"
+_UNDO_FAILED = "one of its undos has failed, and a cancellation changes nothing; `celeriac retry` continues the undos"
+_TOO_LATE = "it is too late to cancel it, because its body has ended; it only finishes its undos"
+
+
+def begun_tasks(app: AppLike, task_ids: Sequence[str]) -> list[StoredJournal]:
+    """Return the readable journals of the tasks that have begun, or none while the state store is down."""
+    with suppress(BackendUnavailable):  # a revocation or a deletion goes on without the state store
+        journals = journals_of(app, task_ids, unreadable=set())
+        return [stored for stored in journals if stored.journal.current_message is not None]
+    return []
+
+
+def debtors_of(stored: StoredJournal, except_ids: Sequence[str] = ()) -> list[StoredJournal]:
+    """Return the journals of a task and of its members that owe undos, or none while the state store is down.
+
+    The members in `except_ids` are left out, with all that runs in their name.
+    """
+    left_out = set(except_ids)
+    with suppress(BackendUnavailable):  # as in `begun_tasks`
+        debtors = journals_that_owe(stored)
+        return [each for each in debtors if left_out.isdisjoint((each.task_id, *each.journal.revoked_with))]
+    return []
+
+
+def name_undos(debtors: Iterable[StoredJournal], task_id: str) -> list[str]:
+    """Return texts such as ``"charge" (shop.refund)``, in the order in which each task would run its undos.
+
+    The blocks of other tasks than `task_id` also have the name of their task. Repeated blocks are named once, so that
+    tasks which differ only in their number of items share one warning.
+    """
+    names = []
+    for debtor in debtors:
+        owner = "" if debtor.task_id == task_id else f" in {debtor.journal.task}"
+        for key, note in rules.owed_undos(debtor.steps).items():
+            block = key if rules.is_forgotten_block(key) else rules.name_of(key)
+            names.append(describe_block(block, note.undo_task) + owner)
+    return [*dict.fromkeys(names)]
+
+
+def name_done_undos(stored: StoredJournal) -> list[str]:
+    """Like `name_undos`, for the undos of one task that have succeeded. Its pages must have been read."""
+    names = []
+    for key in filter(None, map(rules.undone_block, stored.steps)):
+        block = key if rules.is_forgotten_block(key) else rules.name_of(key)
+        note = stored.steps.get(rules.BLOCK_PREFIX + key)  # its page may have expired
+        names.append(describe_block(block, "" if note is None else note.undo_task))
+    return [*dict.fromkeys(names)]
+
+
+def join_names(names: Sequence[str]) -> str:
+    """Return the first of the names of some undos as one text."""
+    shown = ", ".join(names[:_NAMED_MAX])
+    return f"{shown} and {len(names) - _NAMED_MAX:,} more" if len(names) > _NAMED_MAX else shown
+
+
+def why_not_revoked(journal: Journal, *, terminate: bool) -> str:
+    """Return why a revocation would not end a task that has not succeeded, or an empty string if it would."""
+    if journal.has_given_up:
+        return _GIVEN_UP
+    if terminate or journal.is_over or journal.body_end is None:
+        return ""
+    if journal.failure is not None and not journal.is_cancellation_due:
+        return _UNDO_FAILED
+    return _TOO_LATE if journal.goes_on and not journal.body_end.is_cancellation else ""
+
+
+def effect_of_revocation(stored: StoredJournal, debtors: Sequence[StoredJournal], *, terminate: bool) -> str:
+    """Return what an operator should know before a revocation that is not refused, or an empty string."""
+    journal = stored.journal
+    has_failed = journal.failure is not None and not journal.is_cancellation_due
+    if journal.revocation == "terminate" or not (has_failed or journal.goes_on):
+        return ""
+
+    effects = ["it has failed, and can then no longer be retried"] if has_failed else []
+    if terminate:
+        effects.append(warning_of_dropped_undos(stored, debtors, "a termination"))
+    elif names := name_undos(
+        (each for each in debtors if each is stored or _is_undone_with_caller(each)), stored.task_id
+    ):
+        # A step that is running, or a call that has just succeeded, may be the last of its block.
+        is_under_way = journal.is_running or bool(rules.called_task_ids(journal))
+        condition = ", unless their blocks end first" if is_under_way and journal.body_end is None else ""
+        effects.append(f"these undos run{condition}: {join_names(names)}")
+    return "; ".join(filter(None, effects))
+
+
+def _is_undone_with_caller(debtor: StoredJournal) -> bool:
+    """Return False for a member that waits for an operator's retry, and for an undo, which no cancellation reaches."""
+    caller = debtor.journal.caller
+    is_undo = caller is not None and rules.undone_block(caller.key) is not None
+    return not debtor.journal.has_failed_undo and not is_undo
+
+
+def warning_of_dropped_undos(stored: StoredJournal, debtors: Sequence[StoredJournal], action: str) -> str:
+    """Return a warning that names the undos which an action does not run, or an empty string if none is owed.
+
+    Args:
+        stored: The journal of the task.
+        debtors: Those of its `debtors_of` that the action does not cancel.
+        action: Such as ``a deletion``.
+    """
+    names = name_undos(debtors, stored.task_id)
+    if not names:
+        return ""
+
+    journal = stored.journal
+    if journal.body_end is None and not journal.revocation:
+        remedy = "cancel it instead"
+    elif journal.goes_on:
+        remedy = "let it finish"
+    else:
+        remedy = "retry it instead"
+    return f"it owes undos that {action} does not run: {join_names(names)}; to run them, {remedy}"
