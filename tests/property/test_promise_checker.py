@@ -2,8 +2,9 @@
 
 A history is written as operations, one each second. ``a charge`` is work of the job ``a``, which may be followed by
 ``refused``, ``marked``, ``begins`` or ``ends``. ``a SUCCESS`` and ``a present`` are what a client sees, and ``a cancel undone`` is
-a transaction that is rolled back. A state may be followed by the class of its error, and ``a release`` is the clean-up
-of the task that does the parts. Other words are the actions in `history.py`. A job is sent first unless its send is written.
+a transaction that is rolled back. A state may be followed by the class of its error. ``a undo`` is the undo of the block
+around all parts, and ``a undo:charge`` or ``a leave:charge`` names another block. Other words are the actions in `history.py`.
+A job is sent first unless its send is written.
 """
 
 from __future__ import annotations
@@ -13,14 +14,15 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from support.apps.promise_jobs import Entry, Job, release_of
+from support.apps.promise_jobs import CALL_STEP, Entry, Job, undo_of
 from support.paths import ROOT
 from support.shop.checker import find_breaches, report
 from support.shop.history import History
 from support.shop.plans import CLIENT_ACTIONS
 
-ORDER = Job("a", "order", parts=("charge",), timeout_s=3, on_error="undo")
-FALLBACK = replace(ORDER, on_error="fallback")
+ORDER = Job("a", "order", parts=("charge",), timeout_s=3, is_interruptible=True, on_error="give up", blocks=("parts",))
+FALLBACK = replace(ORDER, on_error="fallback", is_interruptible=False, blocks=())
+LATER_FALLBACK = replace(ORDER, on_error="later fallback")
 CHORD = Job("a", "export", parts=("one", "two"), shape="chord")
 APPROVAL = Job("a", "approval", parts=("ship",), timeout_s=3)
 EXPORT = Job("a", "export", parts=("one", "two"))
@@ -31,8 +33,13 @@ LIMITED_DEPOSIT = replace(DEPOSIT, rate_limited_parts=("write",))
 SAVE = Job("a", "save", parts=("index",))
 PLAIN_ORDER = Job("a", "order", parts=("charge",))
 TIMED_ORDER = replace(PLAIN_ORDER, timeout_s=1)
-CANCELLABLE = replace(PLAIN_ORDER, on_error="undo if cancelled")
-RELEASING = replace(ORDER, parts=("charge", "ship"), shape="steps", has_releases=True)
+CANCELLABLE = replace(PLAIN_ORDER, blocks=("parts",))
+NESTED = replace(PLAIN_ORDER, blocks=("open", "parts"))
+MEMBER = replace(PLAIN_ORDER, parts=("charge", "ship"), shape="steps", blocks=("charge", "ship"))
+TIMED_MEMBER = replace(MEMBER, timeout_s=3)
+NESTED_MEMBER = replace(MEMBER, blocks=("parts", "charge"))
+LATE_BLOCK = replace(LIMITED_DEPOSIT, blocks=("write",), late_blocks=("write",))
+BOOKING = Job("a", "booking", parts=("one", "two"), shape="gathered steps", on_error="fallback", blocks=("parts",))
 LINKED = replace(PLAIN_ORDER, has_callbacks=True)
 INVOICE = Job("a", "invoice", parts=("bill",), has_chosen_id=True)
 ARCHIVE = Job("a", "archive", parts=("one", "two"), shape="unordered steps")
@@ -55,7 +62,7 @@ CASES = [
     (1, ORDER, "a wait, a charge refused, a timeout", "a wait, a charge, kill, a timeout"),
     (1, APPROVAL, "a wait, a approve, a timeout", "a wait, deploy, deploy, a approve, a timeout"),
     (2, ORDER, "a charge begins, a cancel, a undo, a charge ends", "a charge begins, a cancel, a charge ends, a undo"),
-    (2, ORDER, "a wait, a timeout, a undo, a charge", "a wait, a charge begins, a timeout, a undo"),
+    (2, ORDER, "a wait, a timeout, a catch, a undo, a charge", "a wait, a charge begins, a timeout, a catch, a undo"),
     (
         2,
         CHORD,
@@ -63,15 +70,33 @@ CASES = [
         "a cancel, a one, kill, a REVOKED, a one marked",
     ),
     (2, CHORD, "a one refused, kill, a FAILURE, a two", "a one refused, kill, a one marked, a FAILURE, a two"),
-    (2, RELEASING, "a charge, a cancel, a undo, a release", "a charge, a cancel, a release, a undo"),
+    (2, NESTED_MEMBER, "a charge, a cancel, a undo, a undo:charge", "a charge, a cancel, a undo:charge, a undo"),
+    (2, NESTED, "a open, a cancel, a undo:open, a undo", "a open, a cancel, a undo, a undo:open"),
     (
         2,
-        RELEASING,
-        "a ship begins, a cancel, a release, a ship ends",
-        "a ship begins, a cancel, a ship ends, a release",
+        MEMBER,
+        "a charge, a ship begins, a cancel, a undo:charge, a ship ends",
+        "a charge, a ship begins, a cancel, a ship ends, a undo:charge",
     ),
-    (2, CANCELLABLE, "a charge refused, a FAILURE, a undo", "a charge refused, a FAILURE, a cancel, a undo"),
-    (2, ORDER, "a charge refused, kill, a undo, a charge marked", "a charge refused, kill, a charge marked, a undo"),
+    (
+        2,
+        BOOKING,
+        "a one refused, a catch, a fallback, a undo, a two",
+        "a one refused, a catch, a fallback, a two, a undo",
+    ),
+    (
+        2,
+        BOOKING,
+        "a two begins, a one refused, a catch, a fallback, a two ends",
+        "a two begins, a one refused, a catch, a two ends, a fallback",
+    ),
+    (2, CANCELLABLE, "a charge refused, a catch, a FAILURE, a undo", "a charge refused, a FAILURE, a cancel, a undo"),
+    (
+        2,
+        ORDER,
+        "a cancel, a charge begins, kill, a undo, a charge marked",
+        "a cancel, a charge begins, kill, a charge marked, a undo",
+    ),
     (2, FALLBACK, "delete, a fallback, a charge", "a wait, a timeout, a fallback, a charge"),
     (2, EXPORT, "a cancel, a one begins, a REVOKED, a one ends", "a terminate, a one begins, a REVOKED, a one ends"),
     (2, EXPORT, "delete, a FAILURE, a two", "delete, a REVOKED, a two"),
@@ -88,7 +113,7 @@ CASES = [
     (2, PERIODIC, "a/1 one begins, kill, a/1 one marked, a/2 one, a/1 two", "a/1 one, kill, a/2 one, a/1 one marked"),
     (3, EXPORT, "a cancel, a REVOKED, a FAILURE", "a cancel, a PENDING, a FAILURE"),
     (3, EXPORT, "a one refused, retry, a FAILURE, a PENDING", "a one refused, a FAILURE, retry, a PENDING"),
-    (3, ORDER, "a charge, a SUCCESS, retry, a PENDING", "a charge, a SUCCESS, retry"),
+    (3, PLAIN_ORDER, "a charge, a SUCCESS, retry, a PENDING", "a charge, a SUCCESS, retry"),
     (
         3,
         PLAIN_ORDER,
@@ -102,7 +127,18 @@ CASES = [
     (4, DEPOSIT, "failover, a read, b read, a write", "a read, failover, b read, a write"),
     (4, LIMITED_DEPOSIT, "a read, a write begins, b read, a write ends", "a read, b read, a write"),
     (5, ORDER, "a charge refused, a charge, retry, a charge", "a charge refused, retry, a charge"),
-    (5, ORDER, "a charge refused, a undo, retry, a charge", "a charge refused, a undo refused, retry, a undo"),
+    (
+        5,
+        ORDER,
+        "a charge refused, a catch, a undo, retry, a charge",
+        "a charge refused, a catch, a undo refused, retry, a undo",
+    ),
+    (
+        5,
+        NESTED_MEMBER,
+        "a charge, a cancel, a undo, retry, a undo:charge",
+        "a charge, a cancel, a undo:charge refused, a undo, retry, a undo:charge",
+    ),
     (5, FALLBACK, "a charge refused, a fallback, retry, a charge", "a charge refused, a fallback, retry"),
     (
         5,
@@ -136,6 +172,7 @@ CASES = [
         "a charge begins, kill before commit, a charge ends, a charge marked",
         "a charge begins, kill, a charge ends, a charge marked",
     ),
+    (7, CANCELLABLE, "a cancel, a undo, kill, a undo", "a cancel, a undo, kill, a undo marked"),
     (7, LINKED, "a link, a resend, a link", "a link, kill, a link"),
     (7, LINKED, "a link_error, a resend, a link_error", "a link_error, retry, a link_error"),
     (8, PLAIN_ORDER, "a charge refused, a FAILURE, discard, repair", "a charge refused, a FAILURE, delete, repair"),
@@ -152,15 +189,39 @@ CASES = [
     (9, EXPORT, "a cancel, failover, a one", "a cancel, failover, a one marked"),
     (9, PERIODIC, "a unschedule, failover, a present", "failover, a present"),
     (9, EXPIRING, "a REVOKED", f"{'deploy, ' * 8}a REVOKED"),
-    (9, RELEASING, "a charge, b cancel, a release", "a charge, a cancel, a release"),
-    (10, CANCELLABLE, "a charge refused, a cancel, a REVOKED", "a charge refused, a FAILURE"),
+    (9, NESTED, "a cancel, deploy, a open", "a cancel, a open"),
+    (9, replace(ORDER, on_error="cancel"), "a charge refused, a REVOKED", "a charge refused, a catch, a REVOKED"),
+    (10, MEMBER, "a charge, b cancel, a undo:charge", "a charge, a cancel, a undo:charge"),
+    (10, CANCELLABLE, "a charge refused, a undo", "a charge refused, a cancel, a undo"),
+    (10, TIMED_MEMBER, "a wait, a charge, a undo:charge", "a wait, a charge, deploy, a undo:charge"),
+    (10, CANCELLABLE, "a charge, a cancel, a REVOKED", "a charge refused, a cancel, a REVOKED"),
     (
         10,
         PLAIN_ORDER,
         "a charge refused, a FAILURE, a cancel, rest",
         "a charge refused, a FAILURE, a cancel, a REVOKED, rest",
     ),
-    (10, RELEASING, "a charge, a cancel, a undo, a REVOKED", "a charge, a ship refused, a cancel, a undo, a REVOKED"),
+    (
+        10,
+        NESTED_MEMBER,
+        "a charge, a cancel, a undo, a REVOKED",
+        "a charge, a leave:charge, a cancel, a undo, a REVOKED",
+    ),
+    (10, CANCELLABLE, "a charge, a leave:parts, a cancel, a undo", "a charge, a leave:parts, a cancel, a REVOKED"),
+    (10, MEMBER, "a charge, a cancel, a undo:ship", "a charge, kill, a cancel, a undo:ship"),
+    (10, LATE_BLOCK, "a write, a cancel, a REVOKED", "a write, kill, a cancel, a REVOKED"),
+    (
+        10,
+        LATER_FALLBACK,
+        "a wait, deploy, deploy, a charge, a timeout, a catch, a fallback, a undo",
+        "a wait, deploy, deploy, a charge, a timeout, a catch, a undo, a fallback",
+    ),
+    (
+        10,
+        ORDER,
+        "a wait, deploy, deploy, a charge, a timeout, a catch, a FAILURE, repair",
+        "a wait, deploy, deploy, a charge, a timeout, a catch, a undo, a FAILURE, repair",
+    ),
     (10, ORDER, "a charge, a cancel, a REVOKED", "a charge, a terminate, a REVOKED"),
     (11, SAVE, "b PENDING", "b index"),
     (11, SAVE, "b PENDING", "b cancel"),
@@ -172,13 +233,18 @@ CASES = [
     (12, PERIODIC, "a unschedule undone, a absent", "a unschedule undone, a present"),
     (12, APPROVAL, "a approve undone, a ship", "a approve undone, a approve, a ship"),
     (12, EXPORT, "a cancel undone, a REVOKED, a cancel", "a cancel undone, a cancel, a REVOKED"),
-    (12, ORDER, "a cancel undone, a undo, a cancel", "a cancel undone, a charge refused, a undo"),
+    (12, ORDER, "a cancel undone, a undo, a cancel", "a cancel undone, a charge refused, a catch, a undo"),
     (13, UNDEFINED, "a send", "a define ValueError"),
     (13, UNDEFINED, "a define TypeError", "a define ValueError"),
     (13, CALLED_UNIQUE, "a charge, a SUCCESS", "a FAILURE TypeError"),
     (13, CALLED_UNIQUE, "a FAILURE KeyError", "a FAILURE TypeError"),
-    (13, CALLED_CHAIN, "a undo, a FAILURE TypeError", "a FAILURE TypeError, a cancel, a undo"),
+    (13, CALLED_CHAIN, "a fallback, a FAILURE TypeError", "a FAILURE TypeError, a cancel, a undo"),
 ]
+
+
+def _subject_of(word):
+    action, _, block = word.partition(":")
+    return undo_of(block or CALL_STEP) if action == "undo" else word
 
 
 def history_of(job, text):
@@ -195,7 +261,7 @@ def history_of(job, text):
                 entry = replace(entry, action=action)
             case ["kill", *moment]:
                 entry = replace(entry, action="kill", subject=" ".join(moment))
-            case [name, action] if action in {"wait", "timeout", "resend", "retry", *CLIENT_ACTIONS}:
+            case [name, action] if action in {"wait", "timeout", "catch", "resend", "retry", *CLIENT_ACTIONS}:
                 entry = replace(entry, action=action, job=name)
             case [name, "restart"]:
                 entry = replace(entry, action="retry", job=name, subject="from step")
@@ -203,8 +269,8 @@ def history_of(job, text):
                 entry = replace(entry, action="define", job=name, error=ERRORS[error])
             case [name, "link" | "link_error" as link]:
                 entry = replace(entry, action="callback", job=name, subject=link)
-            case [name, "release"]:
-                entry = replace(entry, job=name, subject=release_of(job.parts))
+            case [name, word] if word.startswith("leave:"):
+                entry = replace(entry, action="leave", job=name, subject=word.removeprefix("leave:"))
             case [name, state, error] if state.isupper():
                 entry = replace(entry, action="see", job=name, subject=state, error=ERRORS.get(error, error))
             case [name, action, "undone"]:
@@ -218,7 +284,9 @@ def history_of(job, text):
                 entry = replace(entry, operation_id=name + part, job=name, subject=part, outcome=outcome)
             case [name, part, *words]:
                 outcome = "refused" if "refused" in words else "done"
-                entry = replace(entry, job=name, subject=part, outcome=outcome, is_marked="marked" in words)
+                entry = replace(
+                    entry, job=name, subject=_subject_of(part), outcome=outcome, is_marked="marked" in words
+                )
         entries.append(entry)
 
     return History(entries, lag_s=1.5)

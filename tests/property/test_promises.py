@@ -6,6 +6,7 @@ import pytest
 
 from support.pairs import PAIRS, REFUSALS, Moment
 from support.proof_size import sized
+from support.shop.blocks import blocks_of
 from support.shop.checker import report
 from support.shop.features import features_of, refusal_of
 from support.shop.plans import INCIDENTS, KINDS, SMALL, chosen_seeds, draw_plan
@@ -63,6 +64,26 @@ def test_the_fixed_seeds_draw_what_clients_do_after_a_failure():
 
     assert {event.action for event in events if event.awaits_failure} == {"resend", "cancel"}
     assert {plan.expiry for plan in plans} == {None, "results", "failures"}
-    assert any(event.job.has_releases and event.action == "cancel" for event in events)
     assert any(event.job.has_callbacks and event.action == "resend" for event in events)
     assert any(event.job.timeout_s and event.job.on_error == "fail" for event in events)
+
+
+def test_the_fixed_seeds_cancel_every_kind_of_block():
+    events = [event for seed in SEEDS for event in draw_plan(seed, SMALL).events]
+    cancellations = [event for event in events if event.action == "cancel" and blocks_of(event.job)]
+    killed_jobs = {event.job for event in events if event.action.startswith("kill")}
+    jobs = {event.job for event in cancellations}
+
+    assert {block.is_in_member for job in jobs for block in blocks_of(job)} == {False, True}
+    assert any({"open", "parts"} < set(job.blocks) for job in jobs)
+    assert any(job.late_blocks for job in jobs)
+    assert any(job.leaves_early for job in jobs)
+    assert any(job.shape == "gathered steps" for job in jobs)
+    assert {event.awaits_kill for event in cancellations if event.job in killed_jobs} == {False, True}
+
+
+def test_the_fixed_seeds_handle_the_error_of_a_block_in_every_way():
+    jobs = {event.job for seed in SEEDS for event in draw_plan(seed, SMALL).events}
+    handlings = {job.on_error for job in jobs if "parts" in job.blocks and set(job.refusals) & set(job.parts)}
+
+    assert handlings == {"fail", "return", "fallback", "later fallback", "cancel", "give up"}

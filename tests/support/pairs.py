@@ -188,11 +188,17 @@ REFUSALS: Mapping[tuple[Feature, Feature], Refusal] = {
 
 CONDITIONS: Mapping[tuple[Feature, Feature], Refusal] = {
     (Feature.CALLED, Feature.EARLY_ACK): Refusal(
-        Moment.CALL, TypeError, "has acks_late=False", "give durable.call a timeout="
+        Moment.CALL, TypeError, "has acks_late=False", "a durable.call that has a timeout="
+    ),
+    (Feature.CALLED, Feature.ENCRYPTED): Refusal(
+        Moment.CALL, TypeError, "calls an encrypted task", "serializer='encrypted' too"
     ),
     (Feature.DEBOUNCED, Feature.EXPIRES): _at_definition("every call would expire within its debounce", "raise it"),
 }
-"""The pairs that are refused unless a condition is met, with their errors. `call_options` and the default `Values` meet it."""
+"""The pairs that are refused unless a condition is met, with their errors.
+
+`call_options`, the default `Values` and an encrypted caller meet those conditions.
+"""
 
 
 def refusals_of(features: Collection[Feature]) -> list[Refusal]:

@@ -202,15 +202,35 @@ def test_a_call_of_an_at_most_once_task_is_refused_without_a_timeout(trial_with:
         trial.sandbox.assert_not_sent(trial.subject)
 
 
-def test_a_caller_that_is_not_encrypted_keeps_the_value_of_an_encrypted_task_secret(trial_with: OpenTrial):
-    with trial_with({Feature.CALLED, Feature.ENCRYPTED}) as trial:
+def test_a_call_of_an_encrypted_task_is_refused_unless_its_caller_is_encrypted(trial_with: OpenTrial):
+    pair = (Feature.CALLED, Feature.ENCRYPTED)
+    with trial_with(pair) as trial:
         trial.caller.serializer = "json"
-        result = trial.send(1, key=SECRET, subject="only an argument")
+        result = trial.send(1, key=SECRET)
         trial.settle()
 
-        assert outcome(result) == 1
+        _assert_is_error_of(CONDITIONS[pair], result.result)
+        trial.sandbox.assert_not_sent(trial.subject)
         assert SECRET not in trial.stored()
-        assert "only an argument" not in trial.stored()
+
+
+@pytest.mark.parametrize("is_in_block", [False, True])
+def test_a_durable_task_replaces_itself_only_outside_its_blocks(trial_with: OpenTrial, is_in_block: bool):
+    with trial_with(()) as trial:
+
+        @trial.app.task(bind=True, durable=True, shared=False)
+        def hand_over(self):
+            with durable.undo("work", trial.subject.s({"number": 1, "key": "a"})):
+                durable.step("work", int)
+                if is_in_block:
+                    return self.replace(trial.successor.s({"number": 2}))
+            return self.replace(trial.successor.s({"number": 2}))
+
+        result = hand_over.delay()
+        trial.settle()
+
+        assert outcome(result) == ("RuntimeError" if is_in_block else 2)
+        assert trial.worked_on() == []
 
 
 def test_an_expiry_within_the_debounce_is_refused(trial_with: OpenTrial):

@@ -34,7 +34,7 @@ from support.workers import Site
 pytestmark = [pytest.mark.slow, pytest.mark.never_rerun]
 
 _MINUTES = float(os.environ.get("CELERIAC_SHOP_MINUTES", "inf"))
-_TRANSACTIONS_SEED = 8966
+_TRANSACTIONS_SEED = 2487
 _PLAY_S_MAX = 120 * SCALE
 
 

@@ -13,7 +13,7 @@ import asyncio
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Literal
 from uuid import uuid4
@@ -32,9 +32,15 @@ PAUSE_S = 1.0
 TIME_LIMIT_S = 5.0
 """The hard time limit of a featured task that has one."""
 CALL_STEP = "parts"
-"""The name of the `durable.call` with which an order or an import has its parts done."""
+"""The name of the `durable.call` with which an order or an import has its parts done, and of the block around them."""
+OPEN_STEP = "open"
+CLOSE_STEP = "close"
+"""The first and the last step of a job that has the block `OPEN_STEP`. All its other work lies between them."""
+FALLBACK_STEP = "fallback"
 APPROVAL_EVENT = "approved"
 _SLOW_FACTOR = 2.5
+_PLACE_COUNT = 2
+"""How many branches of a booking run at once. The others wait for a semaphore."""
 
 
 class Job(msgspec.Struct, frozen=True, omit_defaults=True, repr_omit_defaults=True):
@@ -64,9 +70,22 @@ class Job(msgspec.Struct, frozen=True, omit_defaults=True, repr_omit_defaults=Tr
     """Whether it has a high priority, so that it overtakes a backlog."""
     retried_by: Literal["operator", "task", "caller"] = "operator"
     timeout_s: float | None = None
-    on_error: Literal["fail", "undo", "undo if cancelled", "fallback"] = "fail"
-    has_releases: bool = False
-    """Whether each durable task that does its parts has a clean-up of its own for a cancellation. See `release_of`."""
+    is_interruptible: bool = False
+    """Whether the call of its parts stops them before it raises its timeout."""
+    on_error: Literal["fail", "return", "fallback", "later fallback", "cancel", "give up"] = "fail"
+    """What its own task does about an error of the parts.
+
+    A ``fallback`` is a step in the handler, and a ``later fallback`` is one after it. ``cancel`` passes a text to
+    `durable.cancel`, and ``give up`` passes the error.
+    """
+    blocks: tuple[str, ...] = ()
+    """The names of its blocks: `OPEN_STEP`, `CALL_STEP` or parts. That of a part is in the task that does this part."""
+    late_blocks: tuple[str, ...] = ()
+    """Those of them that are entered directly after their step, instead of before it."""
+    leaves_early: bool = False
+    """Whether a task that does one step after the other leaves its blocks before the last one."""
+    is_encrypted: bool = False
+    """Whether the client encrypts its call."""
     has_chosen_id: bool = False
     """Whether its name is its task id, so that a client can send it a second time."""
     has_callbacks: bool = False
@@ -258,9 +277,14 @@ def parts_by_member(job: Job) -> list[tuple[str, ...]]:
     return [job.parts[:-1] if "replace" in job.features else job.parts]
 
 
-def release_of(parts: tuple[str, ...]) -> str:
-    """Return the name of the work with which the durable task that does these parts cleans up, such as ``release read``."""
-    return f"release {parts[0]}"
+def parts_in_blocks(job: Job, parts: tuple[str, ...]) -> tuple[str, ...]:
+    """Return those of a task's parts that it does before it leaves its blocks."""
+    return parts[:-1] if job.leaves_early else parts
+
+
+def undo_of(block: str) -> str:
+    """Return the name of the work that the undo of a block does, such as ``undo charge``."""
+    return f"undo {block}"
 
 
 def workflow_of(app: Celeriac, job: Job) -> Any:
@@ -297,12 +321,48 @@ def signature_of(app: Celeriac, job: Job) -> Any:
 
     if job.is_urgent:
         signature.set(priority="high")
+    if job.is_encrypted:
+        signature.set(serializer="encrypted")
     if job.has_chosen_id:
         signature.set(task_id=job.name)
     if job.has_callbacks:
         signature.link(app.tasks["callback"].si((job.name, "link")))
         signature.link_error(app.tasks["callback"].si((job.name, "link_error")))
     return signature
+
+
+class _Blocks:
+    """Enters the blocks of a job in one run, and writes into the history which of them the body leaves."""
+
+    def __init__(self, app: Celeriac, recorder: Recorder, job: Job) -> None:
+        self._app = app
+        self._recorder = recorder
+        self._job = job
+        self.is_body_stopped = False
+        """Whether the body has swallowed a `durable.Suspended`. It then passes the ends of blocks without leaving them."""
+
+    def enter(self, stack: ExitStack, name: str) -> None:
+        """Enter the block of this name, if the job has one. It ends with `stack`."""
+        if name in self._job.blocks:
+            stack.enter_context(self._block(name))
+
+    @contextmanager
+    def at_step(self, stack: ExitStack, name: str) -> Iterator[None]:
+        """Enter the block of a step either before or after the code that makes this step."""
+        is_late = name in self._job.late_blocks
+        if not is_late:
+            self.enter(stack, name)
+        yield
+        if is_late:
+            self.enter(stack, name)
+
+    @contextmanager
+    def _block(self, name: str) -> Iterator[None]:
+        job = self._job
+        with durable.undo(name, self._app.tasks["undo"].s(job.tenant, job, undo_of(name))):
+            yield
+        if not self.is_body_stopped:
+            self._recorder.note("leave", job=job.name, subject=name)
 
 
 class _Bodies:
@@ -363,32 +423,42 @@ class _Bodies:
 
     def steps(self, tenant: str, job: Job):
         (parts,) = parts_by_member(job)
-        try:
+        inner_parts = parts_in_blocks(job, parts)
+        blocks = _Blocks(self._app, self._recorder, job)
+
+        with ExitStack() as stack:
             for name in parts:
-                if job.shape == "calls":
-                    durable.call(name, self._app.tasks[_plain_task_of(job)].si(tenant, job, name))
-                else:
-                    durable.step(_step_of(job, name), self._provider.work, job, name)
+                if name not in inner_parts:
+                    stack.close()
+                with blocks.at_step(stack, name) if name in inner_parts else nullcontext():
+                    if job.shape == "calls":
+                        durable.call(name, self._app.tasks[_plain_task_of(job)].si(tenant, job, name))
+                    else:
+                        self._step(job, name)
                 if name == "announce":
                     durable.sleep("notice", PAUSE_S)
-        except durable.Cancelled:
-            if job.has_releases:
-                durable.step("release", self._provider.work, job, release_of(parts))
-            raise
 
         return self.hand_over(tenant, job) if "replace" in job.features else None
 
     async def async_steps(self, tenant: str, job: Job):
         (parts,) = parts_by_member(job)
-        try:
+        inner_parts = parts_in_blocks(job, parts)
+        blocks = _Blocks(self._app, self._recorder, job)
+
+        with ExitStack() as stack:
             for name in parts:
-                await durable.astep(_step_of(job, name), self._provider.awork, job, name)
+                if name not in inner_parts:
+                    stack.close()
+                with blocks.at_step(stack, name) if name in inner_parts else nullcontext():
+                    await self._astep(job, name)
                 if name == "announce":
                     await durable.asleep("notice", PAUSE_S)
-        except durable.Cancelled:
-            if job.has_releases:
-                await durable.astep("release", self._provider.awork, job, release_of(parts))
-            raise
+
+    def _step(self, job: Job, name: str) -> None:
+        durable.step(_step_of(job, name), self._provider.work, job, name)
+
+    async def _astep(self, job: Job, name: str) -> None:
+        await durable.astep(_step_of(job, name), self._provider.awork, job, name)
 
     def unordered_steps(self, tenant: str, job: Job):
         """Use one name for all parts, and take them in another order in each run, as a loop over a set may."""
@@ -399,19 +469,89 @@ class _Bodies:
         for name in job.parts[first:] + job.parts[:first]:
             durable.step(_step_of(job, "save"), self._provider.work, job, name)
 
-    async def booking(self, tenant: str, job: Job):
-        self._recorder.prepare_loop()
-        try:
-            await self._gather_parts(job)
-        except (Exception, durable.Cancelled) as error:
-            if _handles(job, error) and any(durable.done(name) for name in job.parts):
-                await self._undo_booking(job)
-            raise
+    # Durable tasks that handle the errors of their parts.
 
-    async def _gather_parts(self, job: Job) -> None:
+    def order_or_import(self, tenant: str, job: Job):
+        self._handle_errors(job, self._call_parts)
+
+    def approval(self, tenant: str, job: Job):
+        self._handle_errors(job, self._await_approval)
+
+    def _handle_errors(self, job: Job, do_parts: Callable[[Job], None]) -> None:
+        """Do the parts in the block `CALL_STEP`, inside a ``try``, inside the block `OPEN_STEP`. Each may be missing."""
+        blocks = _Blocks(self._app, self._recorder, job)
+        with ExitStack() as outer:
+            if OPEN_STEP in job.blocks:
+                with blocks.at_step(outer, OPEN_STEP):
+                    self._step(job, OPEN_STEP)
+
+            has_failed = False
+            try:
+                with ExitStack() as inner:
+                    blocks.enter(inner, CALL_STEP)
+                    do_parts(job)
+            except Exception as error:
+                has_failed = True
+                self._note_error(job, error)
+                match job.on_error:
+                    case "fail":
+                        raise
+                    case "return":
+                        return
+                    case "fallback":
+                        self._step(job, FALLBACK_STEP)
+                    case "cancel" | "give up":
+                        durable.cancel("called off" if job.on_error == "cancel" else error)
+
+            if has_failed and job.on_error == "later fallback":
+                self._step(job, FALLBACK_STEP)
+            if job.leaves_early:
+                outer.close()
+            if OPEN_STEP in job.blocks:
+                self._step(job, CLOSE_STEP)
+
+    async def booking(self, tenant: str, job: Job):
+        """Do the same as `_handle_errors`, in a coroutine whose parts are concurrent steps."""
+        self._recorder.prepare_loop()
+        blocks = _Blocks(self._app, self._recorder, job)
+        with ExitStack() as outer:
+            if OPEN_STEP in job.blocks:
+                with blocks.at_step(outer, OPEN_STEP):
+                    await self._astep(job, OPEN_STEP)
+
+            has_failed = False
+            try:
+                with ExitStack() as inner:
+                    for name in (CALL_STEP, *job.parts):
+                        blocks.enter(inner, name)
+                    await self._gather_parts(job, blocks)
+            except Exception as error:
+                has_failed = True
+                self._note_error(job, error)
+                match job.on_error:
+                    case "fail":
+                        raise
+                    case "return":
+                        return
+                    case "fallback":
+                        await self._astep(job, FALLBACK_STEP)
+                    case "cancel" | "give up":
+                        await durable.acancel("called off" if job.on_error == "cancel" else error)
+
+            if has_failed and job.on_error == "later fallback":
+                await self._astep(job, FALLBACK_STEP)
+            if job.leaves_early:
+                outer.close()
+            if OPEN_STEP in job.blocks:
+                await self._astep(job, CLOSE_STEP)
+
+    async def _gather_parts(self, job: Job, blocks: _Blocks) -> None:
+        places = asyncio.Semaphore(_PLACE_COUNT)
+
         async def branch(*names: str) -> None:
-            for name in names:
-                await durable.astep(_step_of(job, name), self._provider.awork, job, name)
+            async with places:
+                for name in names:
+                    await self._astep(job, name)
 
         if job.shape == "gathered steps":
             await asyncio.gather(*map(branch, job.parts))
@@ -422,82 +562,40 @@ class _Bodies:
             await asyncio.gather(*branches)
             return
 
-        # A cancellation that `gather` has returned is raised again by the next durable call.
         outcomes = await asyncio.gather(*branches, return_exceptions=True)
+        blocks.is_body_stopped = any(isinstance(outcome, durable.Suspended) for outcome in outcomes)
         for outcome in outcomes:
             if isinstance(outcome, Exception):
                 raise outcome
-        await durable.astep("finish", asyncio.sleep, 0)
-
-    async def _undo_booking(self, job: Job) -> None:
-        if job.shape != "gathered steps":
-            await durable.astep("undo", self._provider.awork, job, "undo")
-            return
-
-        with durable.shielded():
-            undo = durable.astep("undo", self._provider.awork, job, "undo")
-            await asyncio.gather(undo, durable.astep("apologize", asyncio.sleep, 0))
-
-    # Durable tasks that wait.
-
-    def order_or_import(self, tenant: str, job: Job):
-        try:
-            self._call_parts(job)
-        except (Exception, durable.Cancelled) as error:
-            if isinstance(error, durable.WaitTimeout):
-                self._note_timeout(job)
-            if not _handles(job, error):
-                raise
-
-            with durable.shielded():
-                if job.on_error == "fallback":
-                    durable.step("fallback", self._provider.work, job, "fallback")
-                    return
-                if job.kind == "order":
-                    durable.call("refund", self._app.tasks["refund"].s(tenant, job, "undo"))
-                else:
-                    durable.step("undo", self._provider.work, job, "undo")
-            raise
 
     def _call_parts(self, job: Job) -> None:
         options = _RETRIES if job.retried_by == "caller" else {}
-        has_timeout = job.timeout_s is not None
-        step = durable.Step(CALL_STEP, interruptible=has_timeout and job.on_error.startswith("undo"), **options)
+        step = durable.Step(CALL_STEP, interruptible=job.is_interruptible, **options)
 
-        if has_timeout:
+        if job.timeout_s is not None:
             self._note_wait(job)
         durable.call(step, workflow_of(self._app, job), timeout=job.timeout_s)
 
-    def approval(self, tenant: str, job: Job):
+    def _await_approval(self, job: Job) -> None:
         self._note_wait(job)
-        try:
-            durable.wait_for(APPROVAL_EVENT, str, timeout=job.timeout_s)
-        except durable.WaitTimeout as error:
-            self._note_timeout(job)
-            if not _handles(job, error):
-                raise
-            durable.step("fallback", self._provider.work, job, "fallback")
-        else:
-            self.steps(tenant, job)
+        durable.wait_for(APPROVAL_EVENT, str, timeout=job.timeout_s)
+        self.steps(job.tenant, job)
 
     def _note_wait(self, job: Job) -> None:
         durable.step("wait", self._recorder.note, "wait", job=job.name)
 
-    def _note_timeout(self, job: Job) -> None:
-        """This is no step, because a step would handle the timeout. Each replay therefore notes it again."""
-        self._recorder.note("timeout", job=job.name)
+    def _note_error(self, job: Job, error: Exception) -> None:
+        """This is no step, because a step would make the error final. Each replay therefore notes it again."""
+        if isinstance(error, durable.WaitTimeout):
+            self._recorder.note("timeout", job=job.name)
+        if job.on_error != "fail":
+            self._recorder.note("catch", job=job.name)
 
 
 def _step_of(job: Job, name: str) -> durable.Step:
     options = _RETRIES if job.retried_by == "task" else {}
     limits = [_PROVIDER_RATE] if name in job.rate_limited_parts else []
     return durable.Step(name, limits=limits, **options)
-
-
-def _handles(job: Job, error: BaseException) -> bool:
-    if job.on_error == "undo if cancelled":
-        return isinstance(error, durable.Cancelled)
-    return job.on_error != "fail"
 
 
 def make_app(recorder: Recorder, broker: str | None = None, backend: str | None = None) -> Celeriac:
@@ -516,7 +614,7 @@ def make_app(recorder: Recorder, broker: str | None = None, backend: str | None 
     declare("steps", bodies.steps, durable=True)
     declare("unordered_steps", bodies.unordered_steps, durable=True)
     declare("fan_out", bodies.fan_out)
-    declare("refund", bodies.part)
+    declare("undo", bodies.part)
     declare("callback", bodies.callback)
     declare("index", bodies.part, debounce=2 * PAUSE_S, debounce_by="tenant")
     declare("order", bodies.order_or_import, durable=True)

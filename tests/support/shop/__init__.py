@@ -8,6 +8,7 @@ only that. It knows nothing of journals or messages, so it cannot share a mistak
 - `support/apps/promise_jobs.py` has the tasks.
 - `plans.py` draws a plan from a seed.
 - `features.py` says which features a job has, and whether it has to be refused.
+- `blocks.py` says what each block of a job undoes, and what has to come before and after that undo.
 - `worlds.py` plays a plan, in a sandbox or with real workers.
 - `clients.py` has the worlds whose clients use transactions, or meet a failover.
 - `program.py` plays those in a process of its own, which can set Django up or run on another host.

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import pairwise, product
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
-from support.apps.promise_jobs import part_task_of, parts_by_member, release_of
+from support.apps.promise_jobs import FALLBACK_STEP, part_task_of, undo_of
 from support.pairs import Moment
+from support.shop.blocks import Block, blocks_of
 from support.shop.features import CALLER_KINDS, VALUES, is_debounced, is_durable, is_unique, refusal_of
 from support.shop.history import FINAL_STATES, History, Operation
 
@@ -55,16 +56,16 @@ class _JobChecker:
         self._name = name
         self._job = history.jobs[name]
         self._work = history.work(name)
-        self._handlers = history.handlers(name)
-        self._releases = history.releases(name)
+        self._forward_work = history.forward_work(name)
+        self._fallbacks = history.work_on(name, FALLBACK_STEP)
+        self._undos = history.undos(name)
         self._state = history.state(name)
         self._is_durable = is_durable(self._job)
         self._refusal = refusal_of(self._job)
 
     def breaches(self) -> Iterator[Breach]:
         yield from self._check_timeout()
-        yield from self._check_handler_is_last()
-        yield from self._check_releases_are_in_order()
+        yield from self._check_fallback_is_last()
         yield from self._check_final_state_is_last()
         yield from self._check_runs_are_apart()
         yield from self._check_final_state_stays()
@@ -78,8 +79,8 @@ class _JobChecker:
         yield from self._check_retry_resumes()
         yield from self._check_cancellation()
         yield from self._check_cause_of_end()
-        yield from self._check_clean_up()
-        yield from self._check_members_clean_up()
+        yield from self._check_cause_of_undos()
+        yield from self._check_blocks()
         yield from self._check_failed_job_is_cancelled()
         yield from self._check_debounced_run()
         yield from self._check_work_follows_commit()
@@ -131,7 +132,23 @@ class _JobChecker:
     # work. Its clients do not die, and meet no failover in a transaction.
 
     def _has_plain_timeout(self) -> bool:
-        return self._job.on_error in {"fail", "fallback"} and bool(self._of("timeout"))
+        return not self._job.is_interruptible and bool(self._of("timeout"))
+
+    def _has_leftover_branches(self) -> bool:
+        """Return whether the job has a plain `gather`, whose other branches begin further steps after an error."""
+        return self._job.shape in {"gathered steps", "gathered branches"}
+
+    def _may_have_missed_step(self, block: Block, effect: Operation) -> bool:
+        """Return whether a block comes after a step that was killed, and whose repeat may have needed a rate token."""
+        is_late = block.name in self._job.late_blocks
+        return is_late and block.name in self._job.rate_limited_parts and self._is_killed(effect)
+
+    def _is_halted_in_member(self, work: Operation) -> bool:
+        """Return whether work is an undo of a called task, and was held up by the failure of one of those."""
+        subjects = [undo_of(block.name) for block in blocks_of(self._job) if block.is_in_member]
+        failures = [undo for undo in self._history.work_on(self._name, *subjects) if undo.outcome == "refused"]
+        is_retried = any(self._is_retried_between(failure.ended, work.began) for failure in failures)
+        return work.subject in subjects and is_retried
 
     def _may_have_hit_time_limit(self) -> bool:
         work = [work for name in self._sharers() for work in self._history.of(name, "work")]
@@ -256,42 +273,27 @@ class _JobChecker:
 
     # 2. A call has ended when the work in its name has.
 
-    def _check_handler_is_last(self) -> Iterator[Breach]:
+    def _check_fallback_is_last(self) -> Iterator[Breach]:
         is_member_terminated = self._job.shape == "calls" and self._is_terminated()
-        if not self._handlers or is_member_terminated:
+        if not self._fallbacks or is_member_terminated:
             return
 
-        handler = self._handlers[0]
+        fallback = self._fallbacks[0]
         for work in self._work:
-            is_retry = self._is_retried_between(handler.began, work.began) and not self._is_marked_repeat(work)
-            if work.began > handler.began and is_retry:
-                yield self._breach(5, f"is retried at {work.subject} after its {handler.subject}")
-            elif work.ended > handler.began and not (self._has_plain_timeout() or self._is_revived_by_kill(work)):
-                yield self._breach(2, f"works on {work.subject} after its {handler.subject} has begun")
+            is_leftover = self._has_leftover_branches() and not self._has_begun_before_error(work)
+            if work.ended < fallback.began or is_leftover:
+                continue
 
-    def _check_releases_are_in_order(self) -> Iterator[Breach]:
-        if not self._releases:
-            return
+            is_retry = self._is_retried_between(fallback.began, work.began) and not self._is_marked_repeat(work)
+            if work.began > fallback.began and is_retry:
+                yield self._breach(5, f"is retried at {work.subject} after its fallback")
+            elif not (self._has_plain_timeout() or self._is_revived_by_kill(work)):
+                yield self._breach(2, f"works on {work.subject} after its fallback has begun")
 
-        parts_by_release = {release_of(parts): parts for parts in parts_by_member(self._job)}
-        for release in self._releases:
-            later_parts = {work.subject for work in self._work if work.ended > release.began}
-            if later_parts.intersection(parts_by_release[release.subject]) and not self._restarts():
-                yield self._breach(2, f"works on after its {release.subject} has begun")
-
-        if self._has_plain_timeout():
-            return
-        for release, handler in product(self._releases, self._handlers):
-            if release.ended > handler.began and not self._has_failed_before_cancellation(handler, release):
-                yield self._breach(2, f"works on {release.subject} after its {handler.subject} has begun")
-
-    def _has_failed_before_cancellation(self, handler: Operation, release: Operation) -> bool:
-        """Return whether a handler has reacted to a failure, and a member has cleaned up for a later cancellation."""
-        errors = [work for work in self._work if work.outcome == "refused"]
-        is_cancelled_later = any(
-            self._history.between(self._name, "cancel", error.ended, release.began) for error in errors
-        )
-        return self._job.on_error in {"undo", "fallback"} and is_cancelled_later and handler.ended < release.began
+    def _has_begun_before_error(self, work: Operation) -> bool:
+        """Return whether the step of some work had begun when the body caught its first error."""
+        tries = self._history.work_on(self._name, work.subject)
+        return any(tries[0].began < catch.began for catch in self._of("catch")[:1])
 
     def _check_final_state_is_last(self) -> Iterator[Breach]:
         if self._has_plain_timeout() or self._is_terminated() or self._is_asked_for_twice():
@@ -307,9 +309,9 @@ class _JobChecker:
                 is_late = seen.subject in FINAL_STATES and work.ended > seen.began
                 if not is_late or self._is_retried_between(seen.began, work.began):
                     continue
-                if work not in self._work and self._is_failure_cancelled_between(seen.began, work.began):
+                if work in self._undos and self._is_failure_cancelled_between(seen.began, work.began):
                     continue
-                if not self._is_revived_by_kill(work):
+                if not (self._is_revived_by_kill(work) or self._is_halted_in_member(work)):
                     yield self._breach(2, f"works on {work.subject} after it was {seen.subject}")
 
     def _check_runs_are_apart(self) -> Iterator[Breach]:
@@ -333,8 +335,10 @@ class _JobChecker:
             return False
 
         # A run that has failed has ended, although an operator can revive it.
-        refusals = [work for work in earlier if work.outcome != "done"]
-        return not any(self._is_retried_between(refusal.ended, later[0].began) for refusal in refusals)
+        failures = [
+            work for work in earlier if work.outcome != "done" or (self._may_be_lost() and self._is_killed(work))
+        ]
+        return not any(self._is_retried_between(failure.ended, later[0].began) for failure in failures)
 
     # 3. A final state changes only if somebody retries the call, or cancels a durable task that has failed.
 
@@ -391,8 +395,7 @@ class _JobChecker:
 
     def _may_repeat(self, earlier: Operation, work: Operation) -> bool:
         # The mark goes to the first step of a run, which is another part if the order has changed.
-        has_concurrent_retries = self._job.kind == "booking" and self._job.retried_by == "task"
-        is_marked = work.is_marked or self._job.shape == "unordered steps" or has_concurrent_retries
+        is_marked = work.is_marked or self._job.shape == "unordered steps"
         if is_marked and self._is_killed(earlier) and not self._has_stored_outcome(earlier):
             return True
         if is_marked and self._has_hit_time_limit_at_shutdown(earlier, work):
@@ -433,7 +436,7 @@ class _JobChecker:
         if subjects.count("link") > 1:
             yield self._breach(7, "repeats its callback")
 
-        # Each run that is asked for can fail once more. The clean-up after a cancellation is such a run.
+        # Each run that is asked for can fail once more. So can an undo after a cancellation.
         actions = ("retry", "cancel") if self._is_durable else ("retry", "resend")
         if subjects.count("link_error") > 1 + len(self._of(*actions)):
             yield self._breach(7, "repeats its error callback")
@@ -449,9 +452,18 @@ class _JobChecker:
                 yield self._breach(6, f"stays {state}")
 
         doers = [self._name] if self._job.kind == "export" else self._sharers()
-        is_done = any(map(self._has_done_all, doers)) or "fallback" in history.parts_done(self._name)
+        is_done = any(map(self._has_done_all, doers)) or self._has_handled_error()
         if self._state == "SUCCESS" and not is_done:
             yield self._breach(6, "has succeeded without doing its work")
+
+    def _has_handled_error(self) -> bool:
+        if self._job.on_error == "return":
+            return bool(self._of("catch"))
+        return FALLBACK_STEP in self._history.parts_done(self._name)
+
+    def _has_given_up(self) -> bool:
+        """Return whether the job's body has called `durable.cancel`."""
+        return self._job.on_error in {"cancel", "give up"} and bool(self._of("catch"))
 
     def _check_callback_follows(self) -> Iterator[Breach]:
         if not self._job.has_callbacks or self._of("delete") or self._may_be_lost():
@@ -500,15 +512,18 @@ class _JobChecker:
     def _check_retry_resumes(self) -> Iterator[Breach]:
         is_failure_gone = self._of("discard") or any(expiry.subject == "failures" for expiry in self._of("expire"))
         is_given_up = self._of("cancel", "terminate", "delete") or (is_failure_gone and not self._is_durable)
-        has_begun = self._work or (self._of("timeout") and not self._refusal)
-        if is_given_up or self._job.on_error == "undo" or not has_begun:
+        has_begun = self._work or ((self._forward_work or self._of("timeout")) and not self._refusal)
+        if is_given_up or self._has_given_up() or not has_begun:
             return
         if self._has_moved_step() or self._may_have_expired("repair") or self._is_superseded():
             return
 
         for rest in self._of("rest"):
             has_failed = self._history.state(self._name, before=rest.began) == "FAILURE"
-            has_other_cause = self._handlers or self._of("timeout") or self._may_be_lost()
+            is_other_work_refused = any(
+                work.outcome == "refused" and work not in self._work for work in self._of("work")
+            )
+            has_other_cause = is_other_work_refused or self._of("timeout") or self._may_be_lost()
             if has_failed and not has_other_cause and self._has_done_all(self._name, before=rest.began):
                 yield self._breach(8, "stays FAILURE, although all its work is done")
 
@@ -539,7 +554,7 @@ class _JobChecker:
             return
 
         for cancel in self._of("cancel", "terminate"):
-            for work in self._work:
+            for work in self._forward_work:
                 is_late = work.began_at_s > cancel.ended_at_s + self._history.lag_s
                 # A call counts as running while it waits in a worker for its batch.
                 if not is_late or "batch" in self._job.features:
@@ -553,56 +568,96 @@ class _JobChecker:
             return
 
         states = {seen.subject for seen in self._of("see")}
-        if "REVOKED" in states and not is_debounced(self._job):  # a later call supersedes it
+        has_cancelled_itself = self._job.on_error == "cancel" and self._has_given_up()
+        # A later call supersedes a debounced one.
+        if "REVOKED" in states and not (is_debounced(self._job) or has_cancelled_itself):
             yield self._breach(9, "is REVOKED, although nobody has revoked it")
 
-        is_refused = any(work.outcome == "refused" for name in self._sharers() for work in history.work(name))
-        has_had_error = "FAILURE" in states or self._handlers
+        is_refused = any(work.outcome == "refused" for name in self._sharers() for work in history.of(name, "work"))
+        has_had_error = "FAILURE" in states or self._of("catch")
         is_stopped = self._may_have_hit_time_limit() or self._may_be_lost() or self._has_moved_step()
         if has_had_error and not (is_refused or is_stopped or self._of("timeout") or self._refusal):
             yield self._breach(6, "has failed without a cause")
 
-    # 10. A durable task that has begun gets to clean up.
+    # 10. What a durable task owes is undone, and nothing else.
 
-    def _check_clean_up(self) -> Iterator[Breach]:
-        if not self._job.on_error.startswith("undo") or self._is_terminated():
+    def _check_cause_of_undos(self) -> Iterator[Breach]:
+        """A failure alone undoes nothing. A timeout cancels the called tasks."""
+        promise = 12 if self._is_revoked_in_transaction() else 10
+        for undo in self._undos[:1]:
+            causes = ["cancel", "terminate", "delete", "catch"]
+            is_of_member = any(
+                block.is_in_member and undo_of(block.name) == undo.subject for block in blocks_of(self._job)
+            )
+            may_have_timed_out = is_of_member and any(
+                wait.began_at_s + self._job.timeout_s <= undo.began_at_s for wait in self._of("wait")
+            )
+            if not (may_have_timed_out or self._history.has_begun(self._name, *causes, before=undo.began)):
+                yield self._breach(promise, f"begins its {undo.subject} without a cancellation or a handled error")
+
+    def _check_blocks(self) -> Iterator[Breach]:
+        """Check all but that an undo runs only once, which `_check_repeats` demands of any work."""
+        if self._is_asked_for_twice():
             return
 
-        undone_states = {"FAILURE", "REVOKED"} if self._job.on_error == "undo" else {"REVOKED"}
-        is_owed = self._work and self._state in undone_states
-        if is_owed and "undo" not in self._history.parts_done(self._name):
-            yield self._breach(10, f"is {self._state} without its undo")
-        if self._state == "SUCCESS" and self._handlers:
-            yield self._breach(5, "has succeeded after its undo")
+        for block in blocks_of(self._job):
+            # After a restart, the called tasks run anew, and the history does not tell their blocks from the earlier ones.
+            if block.is_in_member and self._restarts():
+                continue
 
-    def _check_members_clean_up(self) -> Iterator[Breach]:
-        """Check the releases of the durable tasks that do the parts, of which the job's own task may be the only one."""
-        if self._releases and not self._of("cancel", "terminate", "delete", "timeout"):
-            yield self._breach(9, "is released, although nobody has revoked it")
+            undos = self._history.work_on(self._name, undo_of(block.name))
+            if any(leave.subject == block.name for leave in self._of("leave")):
+                if undos:
+                    yield self._breach(10, f"has left the block of {block.name}, but undoes it")
+            else:
+                yield from self._check_undo_is_last(block, undos)
+                yield from self._check_undo_runs(block, undos)
+                yield from self._check_undo_is_owed(block, undos)
 
-        is_stopped = self._is_terminated() or self._of("delete") or self._may_have_hit_time_limit()
-        if not self._job.has_releases or self._state != "REVOKED" or is_stopped:
+    def _check_undo_is_last(self, block: Block, undos: list[Operation]) -> Iterator[Breach]:
+        if not undos or (self._job.shape == "calls" and self._is_terminated()):
             return
 
-        done = self._history.parts_done(self._name)
-        for parts in parts_by_member(self._job):
-            tries = [work for work in self._work if work.subject in parts]
-            is_owed = tries and not done.issuperset(parts) and not self._is_error_handled(tries[-1])
-            if is_owed and release_of(parts) not in done:
-                yield self._breach(10, f"is REVOKED without its {release_of(parts)}")
+        undo = undos[0]
+        for work in self._history.work_on(self._name, *block.earlier_work):
+            if work.ended < undo.began or self._is_halted_in_member(work):
+                continue
 
-    def _is_error_handled(self, work: Operation) -> bool:
-        """Return whether work was refused, and the caller may have got that error before it learned of a revocation."""
-        if work.outcome != "refused" or not self._handlers or self._job.on_error == "undo if cancelled":
-            return False
-        revoked_at_s = min((cancel.ended_at_s for cancel in self._of("cancel")), default=float("inf"))
-        return work.ended_at_s < revoked_at_s + self._history.lag_s
+            is_retry = self._is_retried_between(undo.began, work.began) and not self._is_marked_repeat(work)
+            if work.began > undo.began and is_retry:
+                yield self._breach(5, f"is retried at {work.subject} after its {undo.subject}")
+            else:
+                yield self._breach(2, f"works on {work.subject} after its {undo.subject} has begun")
+
+    def _check_undo_runs(self, block: Block, undos: list[Operation]) -> Iterator[Breach]:
+        effects = [work for work in self._history.work_on(self._name, *block.undone_parts) if work.outcome == "done"]
+        if not effects:
+            return
+
+        undone = min((undo.ended for undo in undos if undo.outcome == "done"), default=float("inf"))
+        for work in self._history.work_on(self._name, *block.later_work):
+            if work.began < undone:
+                yield self._breach(10, f"goes on to {work.subject} before its {undo_of(block.name)}")
+
+        # An undo that has failed was retried after the repair.
+        is_over = self._state in {"SUCCESS", "REVOKED"} or (self._of("repair") and self._has_given_up())
+        is_terminated = self._is_terminated() or (block.is_in_member and self._of("delete"))
+        if is_over and undone == float("inf") and not (is_terminated or self._may_have_missed_step(block, effects[-1])):
+            yield self._breach(10, f"is {self._state} without its {undo_of(block.name)}")
+
+    def _check_undo_is_owed(self, block: Block, undos: list[Operation]) -> Iterator[Breach]:
+        """A step that a cancellation has kept from beginning is not undone. For other work, there may be a doubt."""
+        is_of_one_step = block.undone_parts == (block.name,) and self._job.shape != "calls"
+        is_concurrent = self._job.kind == "booking" and block.name in self._job.parts
+        if not undos or not is_of_one_step or is_concurrent or self._of("kill", "failover") or self._restarts():
+            return
+        if not self._history.work_on(self._name, block.name):
+            yield self._breach(10, f"undoes {block.name}, which has never begun")
 
     def _check_failed_job_is_cancelled(self) -> Iterator[Breach]:
-        """A task that has failed outside a durable call, as by the ``raise`` after its undo, may stay FAILURE."""
-        is_outside_call = self._handlers or self._refusal or self._may_have_hit_time_limit() or self._has_moved_step()
         has_handed_over = "replace" in self._job.features
-        if not self._is_durable or is_outside_call or has_handed_over or not self._of("rest"):
+        has_failed_undo = any(undo.outcome == "refused" for undo in self._undos)
+        if not self._is_durable or has_handed_over or has_failed_undo or self._has_given_up() or not self._of("rest"):
             return
 
         rest = self._of("rest")[0]
@@ -648,20 +703,19 @@ class _JobChecker:
             if self._job.kind == "approval" and not history.has_begun(self._name, "approve", before=work.began):
                 yield self._breach(12, "goes on, although no approval is committed")
 
+    def _is_revoked_in_transaction(self) -> bool:
+        return any(each.subject in {"cancel", "terminate"} for each in self._of("transaction"))
+
     def _check_revocation_follows_commit(self) -> Iterator[Breach]:
-        is_revoked_in_transaction = any(each.subject in {"cancel", "terminate"} for each in self._of("transaction"))
-        if not is_revoked_in_transaction or is_debounced(self._job):  # a later call supersedes it
+        if not self._is_revoked_in_transaction() or is_debounced(self._job):  # a later call supersedes it
             return
         if self._refusal or self._may_have_expired("rest") or self._may_have_hit_time_limit() or self._may_be_lost():
             return
 
-        effects = [seen for seen in self._of("see") if seen.subject == "REVOKED"]
-        if not self._of("timeout") and not any(work.outcome == "refused" for work in self._work):
-            effects += self._handlers
-
-        for effect in effects:
-            if not self._history.has_begun(self._name, "cancel", "terminate", "delete", before=effect.began):
-                yield self._breach(12, f"comes to {effect.subject}, although no revocation is committed")
+        for seen in self._of("see"):
+            is_revoked = self._history.has_begun(self._name, "cancel", "terminate", "delete", before=seen.began)
+            if seen.subject == "REVOKED" and not (is_revoked or self._has_given_up()):
+                yield self._breach(12, "comes to REVOKED, although no revocation is committed")
 
     # 13. What cannot keep the promises is refused. The checks above also judge a job that has run nevertheless.
 
@@ -684,11 +738,11 @@ class _JobChecker:
 
         if self._work:
             yield self._breach(13, "is not refused, and works")
-        if refusal.moment is Moment.CALL and self._handlers and not self._of("cancel"):
+        if refusal.moment is Moment.CALL and (self._fallbacks or self._state == "SUCCESS") and not self._of("timeout"):
             yield self._breach(13, "has caught its refusal")
 
         has_other_cause = self._of("cancel", "terminate", "delete", "timeout") or any(
-            handler.outcome == "refused" for handler in self._handlers
+            work.outcome == "refused" for work in self._of("work")
         )
         if not has_other_cause and not all(map(self._is_expected, self._errors())):
             yield self._breach(13, "fails with another error than its refusal")

@@ -59,6 +59,8 @@ def refusal_of(job: Job) -> Refusal | None:
 
     if "early_ack" in job.features and job.timeout_s is None:
         return CONDITIONS[Feature.CALLED, Feature.EARLY_ACK]
+    if "encrypted" in job.features and not job.is_encrypted:
+        return CONDITIONS[Feature.CALLED, Feature.ENCRYPTED]
     if job.shape in _CALLED_WORKFLOWS:
         return Refusal(Moment.CALL, TypeError, "one task or a group of tasks", advice="durable.call(")
     if job.shape.startswith("replaced by "):

@@ -2,10 +2,11 @@
 
 These are the actions in it:
 
-- Of tasks: ``work`` on a part, which ends as ``done`` or ``refused``, or never if it is stopped. The parts ``undo`` and
-  ``fallback`` handle an error. ``wait`` comes just before a wait with a timeout, and ``timeout`` after it has run out.
-  A *release*, such as ``release charge``, is the work with which a durable task that does parts cleans up. ``callback``
-  has the subject ``link`` or ``link_error``, and ``run`` is the start of a body that takes its parts in another order.
+- Of tasks: ``work`` on a part, which ends as ``done`` or ``refused``, or never if it is stopped. The steps ``open``,
+  ``fallback`` and ``close`` are work too, and so is each undo, such as ``undo charge``. ``wait`` comes just before a wait
+  with a timeout, and ``timeout`` after it has run out. A body writes ``catch`` when it handles an error, and ``leave`` when
+  it has left a block without one. Each replay writes those three again. ``callback`` has the subject ``link`` or
+  ``link_error``, and ``run`` is the start of a body that takes its parts in another order.
 - Of clients: ``send``, ``resend``, ``approve``, ``cancel``, ``terminate`` and ``unschedule``. A send ends as ``in doubt`` if its error
   says that the broker may have it. ``see`` is written whenever a job's state has changed, and ``list`` says whether a
   schedule is ``present`` or ``absent``. ``define`` stands in place of a send if the definition of the job's task is refused.
@@ -23,10 +24,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 
-from support.apps.promise_jobs import Entry, Job
+from support.apps.promise_jobs import CLOSE_STEP, FALLBACK_STEP, OPEN_STEP, Entry, Job, undo_of
 
 FINAL_STATES = ("SUCCESS", "FAILURE", "REVOKED")
-HANDLERS = ("undo", "fallback")
+_STEPS_AROUND_PARTS = (OPEN_STEP, FALLBACK_STEP, CLOSE_STEP)
 _LINES_MAX = 60
 _ERROR_CHARS_MAX = 160
 
@@ -86,14 +87,18 @@ class History:
         ]
 
     def work(self, name: str) -> list[Operation]:
-        """Return a job's work, without the handling of errors."""
-        return [work for work in self.of(name, "work") if not work.subject.startswith((*HANDLERS, "release"))]
+        """Return the work on a job's parts."""
+        return [work for work in self.forward_work(name) if work.subject not in _STEPS_AROUND_PARTS]
 
-    def releases(self, name: str) -> list[Operation]:
-        return [work for work in self.of(name, "work") if work.subject.startswith("release")]
+    def forward_work(self, name: str) -> list[Operation]:
+        """Return all work of a job that is no undo."""
+        return [work for work in self.of(name, "work") if not work.subject.startswith(undo_of(""))]
 
-    def handlers(self, name: str) -> list[Operation]:
-        return [work for work in self.of(name, "work") if work.subject in HANDLERS]
+    def undos(self, name: str) -> list[Operation]:
+        return [work for work in self.of(name, "work") if work.subject.startswith(undo_of(""))]
+
+    def work_on(self, name: str, *subjects: str) -> list[Operation]:
+        return [work for work in self.of(name, "work") if work.subject in subjects]
 
     def parts_done(self, name: str, before: float = float("inf")) -> set[str]:
         return {work.subject for work in self.of(name, "work") if work.outcome == "done" and work.ended < before}

@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from support.apps.promise_jobs import Job, part_task_of
+from support.apps.promise_jobs import CALL_STEP, CLOSE_STEP, FALLBACK_STEP, OPEN_STEP, Job, part_task_of, undo_of
 from support.pairs import PAIRS, Feature
 from support.shop.features import CALLER_KINDS, is_durable, names_of
 
@@ -41,7 +41,9 @@ _FAN_OUTS = ("group", "chord", "chain", "chain to group", "steps", "replaced by 
 _CALLED_SHAPES = ("group", "steps", "calls", "group of steps", "coroutines")
 _REFUSED_SHAPES = ("chain", "chord", "chain to group", "replaced by task", "replaced by chord", "replaced by group")
 _GATHERED_SHAPES = ("gathered steps", "gathered branches", "gathered outcomes")
-"""Each part is a branch; or the last two are one; or they are one, and `gather` has ``return_exceptions=True``."""
+"""Each part is a branch, and there are more than places; or all but the first are one branch; or they are one, and
+`gather` has ``return_exceptions=True``."""
+_ERROR_HANDLINGS = ("fail", "fail", "fail", "return", "fallback", "later fallback", "cancel", "give up")
 _PAIR_STRIDE = 7
 """It has no divisor in common with the number of pairs, so stepping by it reaches every pair, and mixes the features."""
 _TENANTS = ("acme", "globex", "initech", "hooli")
@@ -98,6 +100,8 @@ class Event(NamedTuple):
     """It is put off for a while, until the job's work has begun or ended so often. Few incidents would hit otherwise."""
     awaits_failure: bool = False
     """It is put off in the same way until the client has seen the job fail, or end in another way."""
+    awaits_kill: bool = False
+    """It is put off in the same way until the kill that aims at the job has come."""
     task: str = ""
     """The task that a filter selects, or nothing for all."""
     moment: str = "during"
@@ -177,7 +181,7 @@ def draw_plan_with_failover(seed: int, size: Size) -> Plan:
     """
     plan = draw_plan(seed, size)
     random = Random(f"failover {seed}")
-    events = [event for event in plan.events if event.action not in _NOT_WITH_FAILOVER]
+    events = [event._replace(awaits_kill=False) for event in plan.events if event.action not in _NOT_WITH_FAILOVER]
 
     sends = [event for event in events if event.action == "send"]
     send = random.choice(sends[len(sends) // 4 : -len(sends) // 4])
@@ -294,7 +298,9 @@ class _Drawing:
             self._add_send(at_s, self._featured_job(names_of(pair), tenant))
             at_s += random.choice([0.1, random.uniform(0, 2)])
 
-        # This pair is refused without a timeout, which the job above may lack.
+        # These pairs are refused unless a condition is met, which the job above may not meet.
+        if pair == (Feature.CALLED, Feature.ENCRYPTED):
+            self._add_send(at_s, replace(self._featured_job(names_of(pair), tenant), is_encrypted=True))
         if pair == (Feature.CALLED, Feature.EARLY_ACK):
             self._add_send(at_s, replace(self._featured_job(names_of(pair), tenant), timeout_s=9.0))
 
@@ -310,12 +316,29 @@ class _Drawing:
             self._add(at_s + random.uniform(0, 4), "resend", job, awaits_failure=awaits_failure)
         if is_durable(job) and may_fail and random.random() < 0.3:
             self._add(at_s + random.uniform(0, 6), "cancel", job, awaits_failure=True)
-        elif (job.kind == "booking" or job.has_releases) and random.random() < 0.3:
-            self._add(at_s, "cancel", job, awaited_entries=random.choice([1, 2, 3, 4]))
+        elif job.blocks and random.random() < 0.5:
+            self._add_cancellation(at_s, job)
 
         # The worker of a called task dies between storing the outcome for the caller and its commit.
         if job.kind in CALLER_KINDS and random.random() < 0.1 and self._may_kill():
             self._add(at_s, "kill worker", job, awaited_entries=1, moment="before")
+
+    def _add_cancellation(self, at_s: float, job: Job) -> None:
+        """Cancel a job at some point of its work, often just before or just after a kill."""
+        random = self._random
+        if random.random() < 0.5 or not self._may_kill():
+            self._add(at_s, "cancel", job, awaited_entries=random.randint(1, 6))
+            return
+
+        awaited_entries = random.choice([1, 1, 2, 3, 3, 5])  # an odd number means that work is in progress
+        self._add(at_s, "cancel", job, awaited_entries=awaited_entries, awaits_kill=random.random() < 0.5)
+        self._add(
+            at_s,
+            random.choice(["kill child", "kill worker"]),
+            job,
+            awaited_entries=awaited_entries + random.choice([0, 0, 0, 2]),
+            moment=random.choice(["during", "before", "before", "after"]),
+        )
 
     def add_backlog(self, near: Event) -> None:
         at_s = near.at_s + self._random.uniform(0, 3)
@@ -369,13 +392,13 @@ class _Drawing:
             limited_parts = self._limit_random.choice([(), (), (), ("check",), ("read", "write")])
             return replace(job, rate_limited_parts=limited_parts)
         if kind == "approval":
-            return replace(job, timeout_s=random.choice([2.0, 6.0]), on_error=random.choice(["fail", "fallback"]))
+            return replace(self._with_error_handling(job), timeout_s=random.choice([2.0, 6.0]))
         if kind == "booking":
             return self._with_concurrent_steps(job)
         if kind in {"archive", "invoice"}:  # they are of interest only if they run more than once
             return replace(job, refusals=(refused_part,) * random.choice([1, 1, 3]))
         if kind in CALLER_KINDS:
-            return self._with_error_handling(job)
+            return self._with_call(job)
         return job
 
     def _featured_job(self, features: tuple[str, ...], tenant: str) -> Job:
@@ -400,33 +423,47 @@ class _Drawing:
             job = replace(job, hangs=(random.choice(parts),))
 
         job = self._with_client_options(job)
-        return self._with_error_handling(job) if kind == "order" else job
+        return self._with_call(job) if kind == "order" else job
 
     def _with_client_options(self, job: Job) -> Job:
-        """Draw the id, the callbacks and the releases of a job that a client sends as a single task."""
+        """Draw the id, the callbacks and the blocks of the parts for a job that a client sends as a single task."""
         random = self._random
         if job.kind == "export" or job.kind.endswith("sync"):
             return job
 
-        has_steps = job.shape in {"steps", "calls", "group of steps"}
-        return replace(
+        job = replace(
             job,
             has_chosen_id=job.kind == "invoice" or random.random() < 0.3,
             has_callbacks=random.random() < 0.3,
-            has_releases=has_steps and random.random() < 0.5,
+            leaves_early=random.random() < 0.3,
+        )
+        if job.shape not in {"steps", "calls", "group of steps"} or random.random() < 0.3:
+            return job
+
+        # A block after a call would miss a called task that is killed and then cancelled.
+        names = [part for part in job.parts if random.random() < 0.8]
+        return self._with_blocks(job, names, may_be_late=job.shape != "calls")
+
+    def _with_blocks(self, job: Job, names: list[str], *, may_be_late: bool) -> Job:
+        """Add blocks to a job. The provider may refuse one of their undos."""
+        random = self._random
+        late_names = [name for name in names if may_be_late and random.random() < 0.3]
+        refused_undos = [undo_of(random.choice(names))] if names and random.random() < 0.15 else []
+        return replace(
+            job,
+            blocks=(*job.blocks, *names),
+            late_blocks=(*job.late_blocks, *late_names),
+            refusals=(*job.refusals, *refused_undos),
         )
 
     def _with_concurrent_steps(self, job: Job) -> Job:
         random = self._random
-        # A plain `gather` does not stop a branch after the error of another, so its next step would follow the undo.
-        may_be_refused = job.parts[1:] if job.shape == "gathered branches" else job.parts
-        refusals = random.choices(may_be_refused, k=random.choice([0, 1, 1, 2, 4]))
-        return replace(
-            job,
-            slow_part=random.choice(job.parts),
-            refusals=(*refusals, *random.choice([(), (), (), ("undo",)])),
-            on_error=random.choice(["fail", "undo", "undo", "undo if cancelled"]),
-        )
+        refusals = random.choices(job.parts, k=random.choice([0, 1, 1, 2, 4]))
+        job = replace(job, slow_part=random.choice(job.parts), refusals=tuple(refusals))
+
+        if random.random() < 0.4:
+            job = self._with_blocks(job, [*job.parts], may_be_late=False)
+        return self._with_error_handling(job)
 
     def _work_of(self, kind: str) -> tuple[str, tuple[str, ...]]:
         """Return a shape and its parts."""
@@ -441,7 +478,7 @@ class _Drawing:
                 shape = random.choice(_REFUSED_SHAPES if random.random() < 0.3 else _CALLED_SHAPES)
                 return shape, ("chunk 1", "chunk 2", "chunk 3")
             case "booking":
-                return random.choice(_GATHERED_SHAPES), ("pay", "reserve", "confirm")
+                return random.choice(_GATHERED_SHAPES), ("pay", "reserve", "insure", "confirm")
             case "archive":
                 return "unordered steps", pages
             case "invoice":
@@ -462,17 +499,25 @@ class _Drawing:
             case _:
                 return random.choice(_FAN_OUTS), pages
 
-    def _with_error_handling(self, job: Job) -> Job:
+    def _with_call(self, job: Job) -> Job:
         random = self._random
-        if random.random() < 0.5:
-            job = replace(job, retried_by="caller")
-
-        on_error = random.choice(["fail", "undo", "undo", "undo if cancelled", "fallback"])
-        handler = "fallback" if on_error == "fallback" else "undo"
-        is_handler_refused = on_error != "fail" and random.random() < 0.25
+        timeout_s = random.choice([None, None, None, 1.0, 3.0, 6.0, 9.0])
         return replace(
-            job,
-            on_error=on_error,
-            timeout_s=random.choice([None, None, None, 1.0, 3.0, 6.0, 9.0]),
-            refusals=(*job.refusals, handler) if is_handler_refused else job.refusals,
+            self._with_error_handling(job),
+            retried_by=random.choice([job.retried_by, "caller"]),
+            timeout_s=timeout_s,
+            is_interruptible=timeout_s is not None and random.random() < 0.4,
         )
+
+    def _with_error_handling(self, job: Job) -> Job:
+        """Draw the handler of a job's own task, and the blocks inside and around its ``try``."""
+        random = self._random
+        job = replace(job, on_error=random.choice(_ERROR_HANDLINGS))
+        if random.random() < 0.7:
+            job = self._with_blocks(job, [CALL_STEP], may_be_late=False)
+
+        steps = [FALLBACK_STEP] if job.on_error.endswith("fallback") else []
+        if random.random() < 0.5:
+            job = self._with_blocks(job, [OPEN_STEP], may_be_late=True)
+            steps += [OPEN_STEP, CLOSE_STEP]
+        return replace(job, refusals=(*job.refusals, *(step for step in steps if random.random() < 0.15)))

@@ -28,6 +28,7 @@ from support.apps.promise_jobs import (
     CALL_STEP,
     PAUSE_S,
     SETUP_FILE,
+    TIME_LIMIT_S,
     Entry,
     Job,
     Recorder,
@@ -75,6 +76,9 @@ class World(ABC):
         self.plan = plan
         self.setup = setup_of(event.job for event in plan.events)
         self._definition_errors = set_up(app, recorder, self.setup)
+
+        self.killed_names: set[str] = set()
+        """The jobs at which a kill has aimed, once it has come."""
 
         self._agenda = list(plan.events)
         self._began_at_s = 0.0
@@ -167,8 +171,7 @@ class World(ABC):
         retrying = operations.failures.retrying([task_id])
         reason = self.ask(retrying.preview).skipped.get(task_id, "")
 
-        is_timeout_handled = job.on_error in {"undo", "fallback"}
-        if "--from" not in reason or is_timeout_handled:
+        if "--from" not in reason or job.on_error != "fail":
             return self._run_bulk_action(retrying, "retry", self._names_with_id(task_id))
 
         from_step = APPROVAL_EVENT if job.kind == "approval" else CALL_STEP
@@ -302,6 +305,8 @@ class World(ABC):
         if event.awaits_failure:
             is_undefined = part_task_of(event.job) in self._definition_errors
             return is_undefined or self._states.get(event.job.name) in FINAL_STATES
+        if event.awaits_kill:
+            return event.job.name in self.killed_names
         return len(self.work_entries(event.job)) >= event.awaited_entries
 
     def apply(self, event: Event) -> None:
@@ -458,6 +463,8 @@ class SandboxWorld(World):
         self.running_count = 0
         """The pieces of work in progress. A piece's place among them serves as the id of its process."""
         self._kills: list[Event] = []
+        self._deadline_s = float("inf")
+        """The time at which the work of a task with a time limit ends, if any is in progress. See `_pass`."""
         self._ends_by_loop: dict[asyncio.AbstractEventLoop, list[float]] = {}
         """The times at which the pieces of work end that are in progress on each event loop."""
 
@@ -478,7 +485,21 @@ class SandboxWorld(World):
 
     def spend(self, duration_s: float) -> None:
         """Let the calling task take time, and kill it if that is due."""
-        ends_at_s = self.recorder.now_s() + duration_s
+        self._pass(duration_s)
+        if self._kills:
+            self._kill_caller(self._kills.pop(0))
+
+    def _pass(self, duration_s: float) -> None:
+        """Advance the clock, while the clients act and other tasks run.
+
+        Those tasks run inside the caller, which cannot end before them. So that this does not make it exceed a time
+        limit, their work ends with that of the caller.
+        """
+        outer_deadline_s = self._deadline_s
+        ends_at_s = min(self.recorder.now_s() + duration_s, outer_deadline_s)
+        if "time_limit" in self._job_of_caller().features and duration_s < TIME_LIMIT_S:
+            self._deadline_s = ends_at_s
+
         self.running_count += 1
         try:
             while (left_s := ends_at_s - self.recorder.now_s()) > 1e-6:
@@ -487,9 +508,7 @@ class SandboxWorld(World):
             Context().run(self.read_states)
         finally:
             self.running_count -= 1
-
-        if self._kills:
-            self._kill_caller(self._kills.pop(0))
+            self._deadline_s = outer_deadline_s
 
     async def aspend(self, duration_s: float) -> None:
         """Let a coroutine take time. Of those that do so concurrently, the one that ends first advances the clock."""
@@ -501,10 +520,14 @@ class SandboxWorld(World):
             while turns_as_first < _SETTLE_TURNS:
                 await asyncio.sleep(0)
                 turns_as_first = turns_as_first + 1 if ends_at_s == min(ends_s) else 0
-            self.spend(ends_at_s - self.recorder.now_s())
+            self._pass(ends_at_s - self.recorder.now_s())
             await asyncio.sleep(0)  # a coroutine gets an interrupt, such as that of a time limit, only where it waits
         finally:
             ends_s.remove(ends_at_s)
+
+        # Only now is it certain that the caller gets to the point of its crash, which would otherwise hit another task.
+        if self._kills:
+            self._kill_caller(self._kills.pop(0))
 
     def _kill_caller(self, event: Event) -> None:
         is_step = bool(current_task) and current_task.durable  # the function of a batch has no current task
@@ -516,18 +539,34 @@ class SandboxWorld(World):
         if kills_worker:
             others = [process for process in range(self.running_count + 2) if process != self.running_count]
             self.recorder.note("kill", subject=f"{event.moment} commit", processes=(self.running_count, *others))
+            self._act_after_kill(event)
             self.sandbox.crash_at(f"{event.moment}_commit")
             return
 
         self.recorder.note("kill", subject=event.moment, processes=(self.running_count,))
+        self._act_after_kill(event)
+
         # A step that is refused is not recorded, so a crash at its record would hit another task.
-        if event.moment == "during" or (is_step and job.refusals):
+        if event.moment == "during" or (is_step and self._may_be_refused(job)):
             self.sandbox.kill()
         else:
-            self.sandbox.crash_at(f"{event.moment}_record" if is_step else "after_body")
+            task = current_task.name if current_task else part_task_of(job)
+            self.sandbox.crash_at(f"{event.moment}_record" if is_step else "after_body", task)
+
+    def _act_after_kill(self, event: Event) -> None:
+        """Apply the events that wait for a kill. The sandbox repeats a killed task at once, so this is their only moment."""
+        self.killed_names.add(event.job.name)
+        for waiting in [each for each in self._agenda if each.awaits_kill and self._is_due(each)]:
+            self._agenda.remove(waiting)
+            Context().run(self.apply, waiting)
+
+    def _may_be_refused(self, job: Job) -> bool:
+        """Return whether the provider may refuse any work of a job that is in progress."""
+        last_entries = {entry.subject: entry for entry in self.work_entries(job)}
+        return any(entry.outcome is None and part in job.refusals for part, entry in last_entries.items())
 
     def _job_of_caller(self) -> Job:
-        """Return the job whose work has just spent its time."""
+        """Return the job whose work is about to spend its time, or has just done so."""
         entries = reversed(self.recorder.entries())
         work = next(entry for entry in entries if entry.action == "work" and entry.processes == (self.running_count,))
         return next(event.job for event in self.plan.events if event.job.name == work.job.partition("/")[0])
@@ -669,4 +708,6 @@ class RealWorld(World):
             self._workers.remove(worker)
 
         self.recorder.end(begun)
+        self.killed_names.add(event.job.name)
+        self.apply_due_events()
         self.start_workers()
