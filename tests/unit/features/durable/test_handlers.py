@@ -197,6 +197,8 @@ def test_a_handler_follows_a_step_after_an_error_of_plain_code(app, sandbox, did
 
 @pytest.mark.parametrize("is_gathered", [False, True])
 def test_a_step_that_fails_while_the_handler_waits_is_not_retried_after_it(app, sandbox, did, trip, is_gathered):
+    errors = [KeyError("receipt")]
+
     @app.task(durable=True)
     async def order():
         try:
@@ -204,15 +206,18 @@ def test_a_step_that_fails_while_the_handler_waits_is_not_retried_after_it(app, 
         except LookupError:
             refund = durable.astep("refund", did.later, "refund")
             await (asyncio.gather(refund) if is_gathered else refund)
-            raise
+        if errors:
+            raise errors.pop()
 
     trip.errors_of_payment.append(TimeoutError())
     result = order.delay()
     sandbox.drain()
+    assert sandbox.steps(result) == ["book", "pay", "refund"]
+
     assert app.operations.failures.retry(result.id).count == 1
     sandbox.drain()
 
-    assert (did, result.state) == (["pay", "refund"], "FAILURE")
+    assert (did, result.state) == (["pay", "refund"], "SUCCESS")
 
 
 @needs_task_group
