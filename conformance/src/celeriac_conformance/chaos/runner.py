@@ -37,6 +37,7 @@ from celeriac._core.model.message import Record
 from celeriac._core.model.states import READY_STATES
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.records import decode_record
+from celeriac._features.durable.journals.messages import without_spent_timers
 from celeriac._features.durable.journals.store import journal_key
 from celeriac.adapters.sqlite.connection import database_path
 from celeriac.adapters.table import AMQP_SCHEMES, BROKERS, broker_row
@@ -44,7 +45,7 @@ from celeriac.app.base import Celeriac
 from celeriac_conformance.chaos.audit.base import AuditLog, RecordEntry
 from celeriac_conformance.chaos.audit.sqlite import SqliteAuditLog
 from celeriac_conformance.chaos.separate_results import BROKERS_WITHOUT_RESULTS, SeparateResultsLog, results_url
-from celeriac_conformance.chaos.tasks import TASKS_OF_POOL, Workload, make_app, read_run_logs
+from celeriac_conformance.chaos.tasks import TASKS_OF_POOL, Workload, make_app, owner_id, read_run_logs
 from celeriac_conformance.chaos.verdict import ChaosReport, ClaimInterval, Completion, Evidence, FinalResult, judge
 from celeriac_conformance.chaos.workers import COMMAND, ChaosCluster, ChaosError, ChaosWorkerConfig
 
@@ -262,12 +263,12 @@ class _ChaosRun:
                 still_s = now - moved_at
                 # Lost tasks never finish, and must not fill the backlog and block the remaining sends.
                 producer.done = max(
-                    producer.done, producer.sent if still_s > stalled_s and not self._audit_log.waiting() else done
+                    producer.done, producer.sent if still_s > stalled_s and not self._count_waiting(app) else done
                 )
                 if (
                     producer.finished()
                     and (done >= plan.tasks or still_s > stalled_s)
-                    and self._audit_log.waiting() == 0
+                    and self._count_waiting(app) == 0
                 ):
                     return
                 if still_s > plan.stall_timeout_s:
@@ -281,6 +282,18 @@ class _ChaosRun:
         unfinished = [each for each in self._ids[:sent] if each not in self._finished]
         self._finished.update(_read_final_results(app, unfinished))
         return len(self._finished)
+
+    def _count_waiting(self, app: Celeriac) -> int:
+        """Count the messages that are left, without the spent timers of the tasks that have waited for their refunds."""
+        count = self._audit_log.waiting()
+        if not count or self._plan.workload != "durable":
+            return count
+
+        broker = app._celeriac.producer.broker()
+        if broker.admin is None or not broker.facts.admin_sees_all:
+            return count
+        delayed = broker.admin.peek(self._config.queue, count, "delayed")
+        return count - len(delayed) + len(without_spent_timers(app, delayed))
 
     def _next_kill_s(self) -> float:
         return self._plan.kill_each_s * self._rng.uniform(*_JITTER)
@@ -304,7 +317,7 @@ class _ChaosRun:
                 if entry.state in READY_STATES
             ],
             duration_s=duration_s,
-            waiting=self._audit_log.waiting(),
+            waiting=self._count_waiting(app),
             problems=tuple(problems),
             may_repeat=self._may_repeat,
             warned=cluster.warned(),
@@ -324,7 +337,7 @@ class _ChaosRun:
             if before is not None:
                 found.append(ClaimInterval(before.id, before.node, before.from_at, at))
             if entry.node is not None:
-                held[entry.id] = ClaimInterval(entry.id, entry.node, at)
+                held[entry.id] = ClaimInterval(owner_id(entry.id), entry.node, at)
         return found + list(held.values())
 
 

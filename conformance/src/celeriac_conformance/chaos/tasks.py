@@ -41,7 +41,8 @@ Workload = Literal["plain", "ordered", "durable"]
 CHARGE = 0
 SHIP = 1
 REFUND = 2
-"""The numbers of a durable task's steps. It refunds instead of shipping if it is cancelled after its charge."""
+"""The numbers of a durable task's steps. The refund is its undo, which runs if it is cancelled after its charge."""
+_REFUND_SUFFIX = "-refund"
 _KEEP_S = 86400.0
 """Result expiry, longer than any chaos test."""
 
@@ -112,6 +113,11 @@ def read_run_logs(folder: str) -> Iterator[ChaosTaskRun]:
         yield from (replace(run, ended_at=ended.get(name)) for name, run in started.items())
 
 
+def owner_id(task_id: str) -> str:
+    """Return the id under which the work of a task is judged: ``x-7`` both for itself and for its refund, ``x-7-refund``."""
+    return task_id.removesuffix(_REFUND_SUFFIX)
+
+
 def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any], workload: Workload) -> Celeriac:
     """Create the app used by both the workers and the producer of a chaos test.
 
@@ -142,29 +148,36 @@ def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any], wor
         await asyncio.sleep(seconds)
         return run_log.end(name)
 
+    @app.task(name="chaos.refund", keep_failures=False)
+    def refund(task_id: str, seconds: float) -> str:
+        return run_step(task_id, REFUND, seconds)
+
+    @app.task(name="chaos.refund_async", keep_failures=False)
+    async def refund_async(task_id: str, seconds: float) -> str:
+        return await await_step(task_id, REFUND, seconds)
+
     @app.task(name=BLOCKING, bind=True, **options)
     def work(self: Task[..., str], seconds: float, key: int) -> str:  # noqa: ARG001 - it selects the lane
+        task_id = _id_of(self)
         if not is_durable:
-            return run_step(_id_of(self), 0, seconds)
-        durable.step("charge", run_step, _id_of(self), CHARGE, seconds / 2)
-        try:
+            return run_step(task_id, 0, seconds)
+
+        # The audit log covers only the ids that begin as those of the test do, so the refund cannot have a derived one.
+        with durable.undo("charge", refund.s(task_id, seconds / 2).set(task_id=task_id + _REFUND_SUFFIX)):
+            durable.step("charge", run_step, task_id, CHARGE, seconds / 2)
             durable.sleep("pause", seconds)
-            return durable.step("ship", run_step, _id_of(self), SHIP, seconds / 2)
-        except durable.Cancelled:
-            durable.step("refund", run_step, _id_of(self), REFUND, seconds / 2)
-            raise
+            return durable.step("ship", run_step, task_id, SHIP, seconds / 2)
 
     @app.task(name=COROUTINE, bind=True, **options)
     async def work_async(self: Task[..., str], seconds: float, key: int) -> str:  # noqa: ARG001 - it selects the lane
+        task_id = _id_of(self)
         if not is_durable:
-            return await await_step(_id_of(self), 0, seconds)
-        await durable.astep("charge", await_step, _id_of(self), CHARGE, seconds / 2)
-        try:
+            return await await_step(task_id, 0, seconds)
+
+        with durable.undo("charge", refund_async.s(task_id, seconds / 2).set(task_id=task_id + _REFUND_SUFFIX)):
+            await durable.astep("charge", await_step, task_id, CHARGE, seconds / 2)
             await durable.asleep("pause", seconds)
-            return await durable.astep("ship", await_step, _id_of(self), SHIP, seconds / 2)
-        except durable.Cancelled:
-            await durable.astep("refund", await_step, _id_of(self), REFUND, seconds / 2)
-            raise
+            return await durable.astep("ship", await_step, task_id, SHIP, seconds / 2)
 
     return app
 

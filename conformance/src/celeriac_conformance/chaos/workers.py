@@ -23,7 +23,7 @@ from celeriac._core.system.machine import SYSTEM_NAME
 from celeriac._core.system.processes import CAN_FORK, is_running, send_signal
 from celeriac._core.system.readings import load_psutil
 from celeriac._core.system.signals import Signals
-from celeriac_conformance.chaos.tasks import CONFIG_VARIABLE, Workload
+from celeriac_conformance.chaos.tasks import CONFIG_VARIABLE, Workload, owner_id
 from celeriac_conformance.chaos.verdict import KillKind, ProcessKill
 
 WORKER_APP = "celeriac_conformance.chaos.app"
@@ -114,9 +114,9 @@ class ChaosCluster:
         return Path(self._config.folder) / f"worker-{number}.log"
 
     def warned(self) -> Counter[str]:
-        """Return how often the logs of all workers name each task id as repeated, or possibly repeated."""
+        """Return how often the logs of all workers name each task id as repeated, or possibly repeated. See `owner_id`."""
         logs = (self._log(number).read_text(errors="replace") for number in range(1, self._started + 1))
-        return Counter(task_id for text in logs for task_id in _REPEAT.findall(text))
+        return Counter(owner_id(task_id) for text in logs for task_id in _REPEAT.findall(text))
 
     def await_ready(self) -> None:
         """Wait until all workers are ready. Raises ChaosError if one fails to start."""
