@@ -136,4 +136,10 @@ def test_a_site_of_django_whose_tasks_lie_in_its_apps(project):
 
 def test_a_durable_task_is_kept_resumed_and_cancelled_despite_celerys_defaults(project):
     printed = project("durable_orders").run_with_worker("shop", "python", "shop.py")
-    assert printed.splitlines() == ["KeyError('ship')", "1", "42 charge ship ship", "REVOKED hold release"]
+    assert printed.splitlines() == [
+        "KeyError('ship')",
+        "1",
+        "42 charge ship ship",
+        "REVOKED hold release",
+        "ValueError('sold out') hold release",
+    ]

@@ -349,16 +349,17 @@ def test_a_program_without_a_key_can_retry_and_revoke_a_durable_task_but_not_app
     done = []
     with open_bank(kind, []) as bank:
 
+        @bank.app.task(shared=False)
+        def release():
+            done.append("undone")
+
         @bank.app.task(durable=True, shared=False)
         def order():
             if not done:
                 done.append("failed")
                 raise KeyError
-            try:
+            with durable.undo("reserve", release.s()):
                 done.append(durable.wait_for("approval", str))
-            except durable.Cancelled:
-                durable.step("undo", done.append, "undone")
-                raise
 
         with without_keys(bank.app):
             bank.app.AsyncResult("order").notify("approval", "forged")

@@ -130,6 +130,10 @@ def send_everything(app):
         (chord([echo.s(SECRET), fail.s(SECRET)], echo.s(SECRET)).delay(), "ChordError"),
         (resumed, [SECRET] * 3),
         (task["passes_on"].delay(SECRET), "ValueError"),
+        (task["undone"].delay(SECRET, "value"), SECRET),
+        (task["undone"].delay(SECRET, "error"), "ValueError"),
+        (task["undone"].delay(SECRET, "reason"), "TaskRevokedError"),
+        (task["undone"].delay(SECRET, "reason", undo="expected"), "KeyError"),
         (task["batched"].delay(SECRET), SECRET),
         (task["batched"].delay(f"{SECRET}!"), "ValueError"),
         *((task[name].delay(SECRET), SECRET) for name in ("fair", "ordered", "debounced") if name in task),
@@ -213,7 +217,7 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
         sent = send_everything(app)
         for result, expected in sent:
             value = result.get(WAIT_S, propagate=False)
-            assert (type(value).__name__ if result.failed() else value) == expected
+            assert (type(value).__name__ if isinstance(value, Exception) else value) == expected
         failed = sent[9][0]
         assert (failed.result.args, failed.args, SECRET in failed.traceback) == ((SECRET,), [SECRET], True)
         assert app.tasks["limited"].delay(SECRET).id == sent[5][0].id
@@ -266,6 +270,39 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
         assert counts == [1, 0]
         if store == "sqlite" and of_worker is ON:
             assert readable(command(tmp_path, settings, "result", running.id))  # it is `get()`
+
+
+@pytest.mark.one_store
+@pytest.mark.parametrize("store", ["sqlite", "redis"])
+def test_the_undos_of_an_encrypted_call_show_no_secret_in_an_app_that_encrypts_nothing_else(store, tmp_path, request):
+    url = f"sqlite:///{tmp_path}/q.db" if store == "sqlite" else request.getfixturevalue("redis_url")
+    settings = {"broker": url, "backend": url, "encryption_keys": [NEW], "result_extended": True, **ACCEPTING}
+
+    def dump():
+        return dump_redis(url) if store == "redis" else b"".join(path.read_bytes() for path in tmp_path.glob("q.db*"))
+
+    with working(tmp_path, settings, "-E", "--task-history") as worker, make_app(**settings) as app:
+        with events_of(app) as events:
+            send = app.tasks["undone"].s(SECRET, queue="undos").set(serializer="encrypted").delay
+            results = {ending: send(ending=ending) for ending in ("value", "error", "reason", "revoked")}
+            ids = [result.id for result in results.values()]
+            eventually(lambda: app.operations.tasks.describe(results["revoked"].id).state == "SUSPENDED", WAIT_S)
+            results["revoked"].revoke()
+
+            # Each journal now has how its body has ended, and each undo is waiting in its queue.
+            eventually(lambda: len(app.operations.queues.peek("undos")) == len(results), WAIT_S)
+            found = {"store before": dump(), "pages before": pages_of(app, ids)}
+
+            app.control.add_consumer("undos")
+            outcomes = {ending: result.get(WAIT_S, propagate=False) for ending, result in results.items()}
+            eventually(lambda: app.history.runs(ids[2])[-1].state == "REVOKED", WAIT_S)
+            found |= {"store": dump(), "pages": pages_of(app, ids), "history": app.history.search(limit=500)}
+        found |= {"events": events, "log": worker.output()}
+
+    assert (outcomes["value"], outcomes["reason"].args) == (SECRET, (SECRET,))
+    assert (type(outcomes["error"]), SECRET in str(outcomes["error"])) == (ValueError, True)
+    assert {name: seen for name, data in found.items() if (seen := readable(data))} == {}
+    assert readable(found["store before"], "undos")  # so the dump is complete enough to find something
 
 
 def test_keys_rotate_with_tasks_in_flight_and_a_task_with_an_unknown_key_is_retried_within_its_chord(tmp_path):

@@ -8,6 +8,8 @@ import pytest
 from celeriac import chord, group
 from celeriac._client import control
 from celeriac._core.monitoring.worker_registry import WorkerRegistry
+from celeriac._features.durable.journals.views import read_journal
+from celeriac._features.durable.rules import MEMBERS_KEY
 from celeriac.durable import WaitTimeout
 from celeriac.operations.tasks import revoked_states
 from support.databases import new_url
@@ -42,7 +44,12 @@ def sig(site, task, *args, **options):
 
 
 def did(site):
-    return [line for line in site.lines("did") if line != "replayed"]
+    return site.lines("did")
+
+
+def waits_for_members(site, result):
+    journal = read_journal(site.app, result.id)
+    return journal and journal.wait and journal.wait.name == MEMBERS_KEY
 
 
 @pytest.mark.one_store
@@ -91,12 +98,12 @@ def test_the_body_of_a_polled_chord_is_revoked_with_its_workflow(site):
     ("store", "task"),
     [("rabbit", "part"), ("sqlite", "once_part"), pytest.param("postgres", "part", marks=pytest.mark.proof)],
 )
-def test_a_caller_cleans_up_after_its_running_member_and_waits_for_no_other(site, task):
+def test_a_caller_is_undone_after_its_running_member_and_waits_for_no_other(site, task):
     site.start_worker("-c", "2")
     sent = site.send("calls", group(sig(site, task, "a"), sig(site, "note", "never", queue="unserved")))
     eventually(lambda: did(site), WAIT_S)
     sent.revoke()
-    eventually(lambda: site.lines("did").count("replayed") > 2 or sent.ready(), WAIT_S)  # it has looked, and waited
+    eventually(lambda: waits_for_members(site, sent) or sent.ready(), WAIT_S)
     site.release("a")
     eventually(sent.ready, WAIT_S)
     assert (did(site), sent.state) == (["a started", "a stopped", "undone"], "REVOKED")
@@ -150,14 +157,14 @@ def test_a_revoked_workflow_gets_its_final_state_when_its_running_step_has_ended
 
 @pytest.mark.delays
 @stores("redis")
-@pytest.mark.parametrize("is_shielded", [False, True])
-def test_an_interruptible_call_stops_its_members_before_it_times_out(site, is_shielded):
+@pytest.mark.parametrize("has_block", [False, True])
+def test_an_interruptible_call_stops_its_members_before_it_times_out(site, has_block):
     site.start_worker("-c", "2")
     site.send("async_note", "warm").get(WAIT_S)
     members = group(sig(site, "part", "a"), sig(site, "answers"))
 
     with pytest.raises(WaitTimeout, match="were stopped"):
-        site.send("undoes", members, START_S, True, is_shielded).get(WAIT_S)
+        site.send("undoes", members, START_S, True, has_block).get(WAIT_S)
 
     assert sorted(did(site)[3:-1]) == ["a stopped", "answer stopped", "answer undone"]
     assert did(site)[-1] == "undone"

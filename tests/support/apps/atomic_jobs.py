@@ -270,6 +270,13 @@ def book_in_step():
         durable.step("book", book, "in place")
 
 
+@app.task(name="purchase", durable=True)
+def purchase(during=""):
+    with durable.undo("pay", app.signature("transfer", (1, 0, 5), {"during": during})):
+        durable.call("pay", app.signature("transfer", (0, 1, 5)))
+        return durable.wait_for("delivery")
+
+
 @app.task(name="call_in_hook", on_success=lambda *_: leave_note())
 def call_in_hook():
     pass

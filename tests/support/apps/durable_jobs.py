@@ -1,16 +1,23 @@
 """Durable tasks. The addresses come from the environment, and the steps note their work in files."""
 
 import asyncio
+import json
 import os
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
 from pathlib import Path
 
-from celeriac import Celeriac, Limit, durable, group
+from celeriac import Celeriac, Limit, current_task, durable, group
 from celeriac.exceptions import SoftTimeLimitExceeded
 
 app = Celeriac("durable_jobs")
 app.conf.update(state_backend=os.environ.get("STATE_BACKEND"), task_keep_failures=False)
+if "SIGNING_SETTINGS" in os.environ:
+    app.conf.update(json.loads(os.environ["SIGNING_SETTINGS"]))
+    app.setup_security()
 
 
 def note(file, text):
@@ -183,6 +190,79 @@ def booking(file, depth, awaits_approval=False):
             durable.wait_for("approval", timeout=0.01)
         else:
             durable.step("confirm", fail_once, file)
+
+
+@app.task
+def unreliable_refund(file):
+    fail_once(file)
+    note(file, "refund")
+
+
+@app.task(durable=True)
+def abandons(file, ending):
+    """Undoes its seat and then its charge, whose undo fails at first."""
+    with suppress(durable.WaitTimeout), durable.undo("charge", unreliable_refund.s(file)):
+        durable.step("charge", note, file, "charge")
+        with durable.undo("seat", write.s("release", file)):
+            durable.step("seat", note, file, "seat")
+            if ending in ("reason", "error"):
+                durable.cancel("sold out" if ending == "reason" else ValueError("sold out"))
+            durable.wait_for("approval", timeout=0 if ending == "timeout" else None)
+    return durable.step("mail", note, file, "mail")
+
+
+@app.task(durable=True)
+def hangs_in_block(file):
+    with durable.undo("hold", write.s("release", file)):
+        durable.step("hold", note, file, "hold")
+    with durable.undo("charge", write.s("refund", file)):
+        durable.step("charge", note, file, "charge")
+        with durable.undo("ship", write.s("recall", file)):
+            durable.step("ship", gate, file)
+
+
+@app.task(durable=True)
+async def async_hangs_in_block(file):
+    async def wait():
+        note(file, "gate")
+        await asyncio.Event().wait()
+
+    with durable.undo("hold", write.s("release", file)):
+        await durable.astep("hold", asyncio.to_thread, note, file, "hold")
+    with durable.undo("charge", write.s("refund", file)):
+        await durable.astep("charge", asyncio.to_thread, note, file, "charge")
+        with durable.undo("ship", write.s("recall", file)):
+            await durable.astep("ship", wait)
+
+
+def book(item):
+    note("trip", f"booking {item}")
+    while not Path(f"{item}.open").exists() and not (item == "car" and current_task.request.is_stopping):
+        time.sleep(0.01)
+    note("trip", f"booked {item}")
+
+
+@app.task(durable=True)
+def trip(items):
+    """Books and confirms its items concurrently. A booking ends once ``ITEM.open`` exists, or for a car at a stop."""
+
+    def arrange(item):
+        durable.step(f"book {item}", book, item)
+        durable.step(f"confirm {item}", note, "trip", f"confirmed {item}")
+
+    with durable.undo("bookings", write.s("undone", "trip")), ThreadPoolExecutor(len(items)) as pool:
+        for future in [pool.submit(copy_context().run, arrange, item) for item in items]:
+            future.result()
+
+
+@app.task(durable=True)
+async def async_trip(items):
+    async def arrange(item):
+        await durable.astep(f"book {item}", asyncio.to_thread, book, item)
+        await durable.astep(f"confirm {item}", asyncio.to_thread, note, "trip", f"confirmed {item}")
+
+    with durable.undo("bookings", write.s("undone", "trip")):
+        await asyncio.gather(*map(arrange, items))
 
 
 SLOW = durable.Step(

@@ -3,6 +3,7 @@
 import json
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from celeriac import Celeriac, durable, group
@@ -110,7 +111,22 @@ def make_app(**settings):
 
     @task(durable=True)
     def suspended(value):
-        durable.call("never", group(echo.s(value).set(queue="idle"), fail.s(value)))
+        with durable.undo("never", echo.s(value)):
+            durable.call("never", group(echo.s(value).set(queue="idle"), fail.s(value)))
+
+    @task(durable=True)
+    def undone(value, ending, undo="echo", queue="celery"):
+        with suppress(durable.WaitTimeout), durable.undo("first", app.signature(undo, [value], queue=queue)):
+            durable.step("first", str, value)
+            if ending == "reason":
+                durable.cancel(value)
+            elif ending == "error":
+                try:
+                    durable.step("caught", int, value)
+                except ValueError as error:
+                    durable.cancel(error)
+            durable.wait_for("event", timeout=0 if ending == "value" else None)
+        return value
 
     @app.batch_task(name="batched", size=2, wait=0.05, shared=False)
     def batched(values):

@@ -12,13 +12,14 @@ from celeriac import Celeriac, chord, xstarmap
 from celeriac._core.model.message import Receipt, Record
 from celeriac._core.model.runs.atomic import AtomicCall
 from celeriac.adapters.sql import atomic
-from celeriac.exceptions import BrokerUnavailable
+from celeriac.exceptions import BrokerUnavailable, TaskRevokedError
 from integration.features.atomic.bank import Bank, signal_all
 from support.databases import variants
 from support.reruns import never_rerun
 from support.servers.sql import sql
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Worker, lines
+from support.workflow_states import rows_of
 
 pytestmark = pytest.mark.slow
 
@@ -72,6 +73,65 @@ def test_a_transfer_commits_once_whatever_happens_to_its_run(bank):
 def test_each_item_of_a_map_commits_once(bank):
     result = xstarmap(bank.transfer(during="kill"), [(), ()]).delay()
     assert (result.get(WAIT_S), bank.take_effects()) == ([5, 5], 2)
+
+
+@pytest.fixture
+def paid_purchase(bank):
+    """A function that starts a durable task, which makes a transfer and owes the transfer back while it waits."""
+
+    def start(**faults):
+        result = bank.app.send_task("purchase", kwargs=faults)
+        eventually(lambda: result.id in rows_of(bank.app, awaits="delivery"), WAIT_S)
+        return result
+
+    yield start
+
+    # The spent timers of these tasks would keep the shared bank from becoming idle.
+    bank.query(f"DELETE FROM {bank.message_table} WHERE task = 'purchase'")
+    bank.wait_until_idle()
+    bank.query("UPDATE accounts SET balance = 0")
+    bank.query("DELETE FROM ledger")
+
+
+def balances(bank):
+    return [balance for (balance,) in bank.query("SELECT balance FROM accounts ORDER BY id")]
+
+
+@pytest.mark.never_rerun
+def test_an_atomic_undo_commits_once_whatever_happens_to_its_run(bank, paid_purchase):
+    for during in ("kill", "lose reply"):
+        result = paid_purchase(during=during)
+        assert balances(bank) == [-5, 5]
+
+        result.revoke()
+        assert isinstance(result.get(WAIT_S, propagate=False), TaskRevokedError)
+        assert balances(bank) == [0, 0], during
+
+
+REVOKES = """
+import sys, django
+django.setup()
+from django.db import transaction
+from atomic_jobs import app
+
+for task_id, is_rolled_back in zip(sys.argv[1:], (True, False)):
+    with transaction.atomic():
+        app.AsyncResult(task_id).revoke()
+        transaction.set_rollback(is_rolled_back)
+"""
+
+
+@pytest.mark.never_rerun
+@pytest.mark.parametrize("shared", KINDS[:1], indirect=True)
+def test_a_revocation_runs_the_undo_only_if_its_transaction_commits(bank, paid_purchase):
+    kept, cancelled = paid_purchase(), paid_purchase()
+
+    bank.python("-c", REVOKES, kept.id, cancelled.id)
+    assert isinstance(cancelled.get(WAIT_S, propagate=False), TaskRevokedError)
+    assert balances(bank) == [-5, 5]
+
+    assert kept.notify("delivery", "delivered")
+    assert (kept.get(WAIT_S), balances(bank)) == ("delivered", [-5, 5])
 
 
 @pytest.mark.never_rerun

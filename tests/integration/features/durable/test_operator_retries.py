@@ -54,7 +54,7 @@ def test_a_filter_resumes_the_failed_order_and_charges_no_card_twice(cluster, tm
 @pytest.mark.one_store
 @STORES
 @pytest.mark.parametrize("awaits_approval", [False, True], ids=["error", "timeout"])
-def test_cancelling_a_failed_job_cleans_up_its_member_first(cluster, tmp_path, awaits_approval):
+def test_cancelling_a_failed_job_undoes_its_member_first(cluster, tmp_path, awaits_approval):
     jobs, start = cluster
     start()
     job_id = failed_booking(jobs, awaits_approval=awaits_approval)

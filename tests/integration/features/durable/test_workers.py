@@ -203,7 +203,7 @@ def test_an_id_that_is_sent_twice_at_once_runs_and_continues_once(cluster, store
 
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("store", ["sqlite", pytest.param("postgres", marks=PROOF), "rabbit"])
-def test_a_revoked_task_cleans_up_and_is_reported_once(cluster, tmp_path):
+def test_a_revoked_task_is_undone_and_is_reported_once(cluster, tmp_path):
     jobs, start = cluster
     start("-E")
     with Listener(jobs.app) as listener:
@@ -282,7 +282,7 @@ def test_the_tasks_of_a_call_may_run_on_celerys_workers(cluster, tmp_path):
 
 @pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed; run `make peers`")
 @pytest.mark.parametrize("store", ["redis"])
-def test_a_task_that_celerys_workers_or_clients_revoke_cleans_up(cluster, tmp_path):
+def test_a_task_that_celerys_workers_or_clients_revoke_is_undone(cluster, tmp_path):
     jobs, start = cluster
     start()
     results = {work: jobs.saga.delay(work, work) for work in ("step", "event")}

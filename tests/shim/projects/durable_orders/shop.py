@@ -1,4 +1,4 @@
-"""A project with Celery's defaults, which keep no failures and acknowledge early, and two durable tasks."""
+"""A project with Celery's defaults, which keep no failures and acknowledge early, and three durable tasks."""
 
 import time
 from pathlib import Path
@@ -30,14 +30,23 @@ def order():
     return value
 
 
+@app.task(name="release")
+def release():
+    work("release")
+
+
 @app.task(durable=True, name="booking")
 def booking():
-    durable.step("hold", work, "hold")
-    try:
+    with durable.undo("hold", release.s()):
+        durable.step("hold", work, "hold")
         durable.wait_for("confirmation")
-    except durable.Cancelled:
-        durable.step("release", work, "release")
-        raise
+
+
+@app.task(durable=True, name="sold_out")
+def sold_out():
+    with durable.undo("hold", app.signature("release")):
+        durable.step("hold", work, "hold")
+        durable.cancel(ValueError("sold out"))
 
 
 def wait_until(has_happened):
@@ -61,3 +70,6 @@ if __name__ == "__main__":
     result.revoke()
     result.get(60, propagate=False)
     print(result.state, *Path("steps").read_text().split())
+
+    Path("steps").write_text("")
+    print(repr(sold_out.delay().get(60, propagate=False)), *Path("steps").read_text().split())
