@@ -403,7 +403,7 @@ def test_the_command_purge_warns_of_durable_tasks(rabbit_vhost: Vhost, capsys: p
     with Celeriac(broker=rabbit_vhost.url(), set_as_current=False) as app:
         app.task(lambda: None, name="order", durable=True, shared=False)
         assert main(["purge"], app=app) != 0
-    assert "does not clean up, even if it has been cancelled" in capsys.readouterr().err
+    assert "runs no undo, even if it has been cancelled" in capsys.readouterr().err
 
 
 def test_classic_delay_queues_get_a_notice():
