@@ -134,9 +134,14 @@ class _JobChecker:
     def _has_plain_timeout(self) -> bool:
         return not self._job.is_interruptible and bool(self._of("timeout"))
 
-    def _has_leftover_branches(self) -> bool:
-        """Return whether the job has a plain `gather`, whose other branches begin further steps after an error."""
-        return self._job.shape in {"gathered steps", "gathered branches"}
+    def _is_leftover(self, work: Operation) -> bool:
+        """Return whether work is of a branch that a plain `gather` has left running, and for which no handler waits."""
+        if self._job.shape not in {"gathered steps", "gathered branches"}:
+            return False
+
+        first_try = self._history.work_on(self._name, work.subject)[0]
+        has_begun_after_error = self._history.has_begun(self._name, "catch", before=first_try.began)
+        return has_begun_after_error or self._job.on_error == "later fallback"
 
     def _may_have_missed_step(self, block: Block, effect: Operation) -> bool:
         """Return whether a block comes after a step that was killed, and whose repeat may have needed a rate token."""
@@ -280,8 +285,7 @@ class _JobChecker:
 
         fallback = self._fallbacks[0]
         for work in self._work:
-            is_leftover = self._has_leftover_branches() and not self._has_begun_before_error(work)
-            if work.ended < fallback.began or is_leftover:
+            if work.ended < fallback.began or self._is_leftover(work):
                 continue
 
             is_retry = self._is_retried_between(fallback.began, work.began) and not self._is_marked_repeat(work)
@@ -289,11 +293,6 @@ class _JobChecker:
                 yield self._breach(5, f"is retried at {work.subject} after its fallback")
             elif not (self._has_plain_timeout() or self._is_revived_by_kill(work)):
                 yield self._breach(2, f"works on {work.subject} after its fallback has begun")
-
-    def _has_begun_before_error(self, work: Operation) -> bool:
-        """Return whether the step of some work had begun when the body caught its first error."""
-        tries = self._history.work_on(self._name, work.subject)
-        return any(tries[0].began < catch.began for catch in self._of("catch")[:1])
 
     def _check_final_state_is_last(self) -> Iterator[Breach]:
         if self._has_plain_timeout() or self._is_terminated() or self._is_asked_for_twice():

@@ -35,15 +35,25 @@ INCIDENTS = ("cancel", "terminate", "retry", "delete", "discard", "deploy", "dow
 CLIENT_ACTIONS = ("send", "approve", "cancel", "terminate", "unschedule")
 """What a client can do in a transaction. Sending a periodic job adds its schedule, and ``unschedule`` removes that."""
 
-_KIND_WEIGHTS = (7, 7, 2, 4, 1, 1, 1, 1, 1, 3, 1, 3, 1, 1)
+_KIND_WEIGHTS = (7, 7, 2, 4, 1, 1, 1, 1, 1, 3, 1, 6, 1, 1)
 _INCIDENT_WEIGHTS = (5, 1, 5, 3, 1, 3, 1, 2, 2)
 _FAN_OUTS = ("group", "chord", "chain", "chain to group", "steps", "replaced by chord", "replaced by group")
 _CALLED_SHAPES = ("group", "steps", "calls", "group of steps", "coroutines")
 _REFUSED_SHAPES = ("chain", "chord", "chain to group", "replaced by task", "replaced by chord", "replaced by group")
-_GATHERED_SHAPES = ("gathered steps", "gathered branches", "gathered outcomes")
+_GATHERED_SHAPES = ("gathered steps", "gathered steps", "gathered branches", "gathered outcomes")
 """Each part is a branch, and there are more than places; or all but the first are one branch; or they are one, and
 `gather` has ``return_exceptions=True``."""
-_ERROR_HANDLINGS = ("fail", "fail", "fail", "return", "fallback", "later fallback", "cancel", "give up")
+_ERROR_HANDLINGS = (
+    "fail",
+    "fail",
+    "fail",
+    "return",
+    "fallback",
+    "later fallback",
+    "later fallback",
+    "cancel",
+    "give up",
+)
 _PAIR_STRIDE = 7
 """It has no divisor in common with the number of pairs, so stepping by it reaches every pair, and mixes the features."""
 _TENANTS = ("acme", "globex", "initech", "hooli")
@@ -513,6 +523,9 @@ class _Drawing:
         """Draw the handler of a job's own task, and the blocks inside and around its ``try``."""
         random = self._random
         job = replace(job, on_error=random.choice(_ERROR_HANDLINGS))
+        if job.on_error != "fail" and random.random() < 0.5:  # so many refusals outlast the retries
+            job = replace(job, refusals=(*job.refusals, *[random.choice(job.parts)] * 3))
+
         if random.random() < 0.7:
             job = self._with_blocks(job, [CALL_STEP], may_be_late=False)
 
