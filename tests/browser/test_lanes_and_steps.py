@@ -181,7 +181,7 @@ def test_a_cancellation_names_the_undo_and_a_failed_undo_is_retried(shop, page, 
 
     off_loop(drain, shop)
     expect(row(page, "undo: charge")).to_contain_text("Failed")
-    expect(page.get_by_role("button", name="Cancel", include_hidden=True)).to_have_count(0)
+    expect(page.get_by_role("button", name="Cancel", exact=True, include_hidden=True)).to_have_count(0)
     look(page, "failed undo")
     page.get_by_role("button", name="Retry", exact=True).click()
     expect(page.get_by_text("Retried 1 workflow.")).to_be_visible()

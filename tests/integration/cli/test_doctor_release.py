@@ -48,7 +48,7 @@ CODE = """
         durable.step("charge", Path("charge").touch)
         durable.sleep("moment", 0.01)
         durable.step("thank", str)
-        durable.sleep("week", 604800)
+        durable.wait_for("week", timeout=604800)
 """
 
 
@@ -160,6 +160,28 @@ def test_doctor_replays_journals_without_a_step_or_a_write(site):
     assert rows() == before != []
 
 
+def test_doctor_names_the_changes_that_would_keep_an_undo_from_running(site):
+    code = CODE.replace(
+        '        durable.wait_for("week"',
+        '        with durable.undo("thank", remind.s(user, "en")):\n            durable.wait_for("week"',
+    )
+    write(site.folder, jobs=code)
+    worker = site.start_worker("-c", "1")
+    site.send("subscribe", "ann")
+    eventually(lambda: site.app.operations.workflows.list(WorkflowFilter(awaits="week")).workflows)
+    assert worker.stop() == 0
+
+    added = 'with durable.undo("charge", echo.s(user)):\n            durable.step("thank", str)\n            with'
+    wider = code.replace('durable.step("thank", str)\n        with', added).replace("durable.wait", "    durable.wait")
+    for new_code, text in [
+        (code.replace("remind", "notify"), "it owes the undo jobs.remind; keep a task registered under that name"),
+        (code.replace("(durable=True)", ""), "and it owes the undos of ['thank']"),
+        (wider, "warning: this code changes the undos of 1 journal"),
+    ]:
+        write(site.folder, jobs=new_code)
+        assert text in report(site, "--replay")
+
+
 def test_doctor_and_failures_show_a_mismatch_with_its_whole_remedy_on_lines_of_its_own(site):
     worker = site.start_worker("-c", "1")
     result = site.send("subscribe", "ann")
@@ -172,7 +194,7 @@ def test_doctor_and_failures_show_a_mismatch_with_its_whole_remedy_on_lines_of_i
     assert "deploy the code that" in piped
 
     site.start_worker("-c", "1")
-    result.revoke()  # this wakes the task
+    result.notify("week")
     eventually(lambda: site.app.operations.failures.list().tasks)
     for output in (foreseen, site.cli("failures").stdout):
         lines = [line.strip() for line in output.splitlines()]

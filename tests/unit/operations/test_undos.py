@@ -445,6 +445,17 @@ def test_deleting_a_failure_warns_of_what_it_owes(shop, is_called, by):
     assert shop.did == ["charge", "refund"]
 
 
+def test_a_failed_undo_can_be_retried_after_its_failure_was_deleted(shop):
+    task_id = shop.start(shop.order.s("text"), "refund")
+    (warning,) = shop.run(shop.operations.failures.deleting(task_id)).warnings
+    assert warning.endswith("to run them, retry it instead")
+    assert shop.operations.timelines.read(task_id).action == "retry"
+
+    shop.broken.clear()
+    shop.retry(task_id)
+    assert (shop.did, shop.state(task_id)) == (["charge", "refund"], "REVOKED")
+
+
 def test_deleting_a_waiting_task_names_its_undos(shop, caplog):
     shop.start(shop.order.s("wait"))
     action = shop.operations.queues.deleting("celery", WaitingFilter())

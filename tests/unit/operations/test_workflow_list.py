@@ -197,18 +197,22 @@ def test_an_invalid_filter_is_refused_by_the_list_and_by_the_actions(app, sandbo
 
 
 def test_a_called_task_has_a_row_of_its_own_only_after_its_caller_has_gone_on(app, sandbox, flow, outer):
-    caller = outer(flow("shielded event"), timeout=60).delay()
+    caller = outer(flow("slow undo"), timeout=60).delay()
     sandbox.drain()
     assert [*rows_of(app)] == [caller.id]
-    (row,) = rows_of(app, awaits="approval").values()
-    called_id = row.recipient_id
-    assert (row.id, row.waits_for) == (caller.id, "event approval, in flow(what='shielded event')")
+    (row,) = rows_of(app, awaits="cooling off").values()
+    (called_id,) = app.operations.tasks.journal(caller.id).wait.task_ids
+    assert (row.id, row.waits_for) == (caller.id, "sleep cooling off, in flow(what='slow undo')")
     assert app.operations.tasks.describe(called_id).workflow_id == caller.id
 
     sandbox.advance(120)
     waits = {task_id: row.waits_for for task_id, row in rows_of(app).items()}
-    assert waits == {caller.id: "event decision", called_id: "event approval"}
+    assert waits == {caller.id: "event decision", called_id: 'undo of "charge"'}
     assert app.operations.tasks.describe(called_id).workflow_id is None
+
+    (row,) = rows_of(app, awaits="approval").values()
+    assert (row.id, row.waits_for) == (called_id, "event approval, in flow(what='event')")
+    assert app.operations.tasks.describe(row.recipient_id).workflow_id == called_id
 
 
 @pytest.mark.parametrize("settings", [{"task_hidden_arguments": ["card"]}, ENCRYPTED], ids=["hidden", "encrypted"])

@@ -1,7 +1,7 @@
 """Finding out whether the retry of a failed durable task can help, and what can if it does not.
 
 A retry replays the journal, and repeats only the steps whose errors have ended the last run. It would fail in the same
-way in these cases, each of which is an *obstacle*:
+way in these cases, each of which is a *retry obstacle*:
 
 | What has happened | What helps |
 |---|---|

@@ -104,26 +104,18 @@ class TimelineOperations:
             calls = self._members_of(task, journal, own_rows, members_max)
             hidden_names = {step.name for step in journal.calls if step.is_hidden}
             own_rows = [self._with_details(row, task, calls, hidden_names) for row in own_rows]
+            own_rows = _with_retry_points(own_rows, task, stored)
             if journal.current_message is not None:  # the task has begun to run
                 own_rows.insert(0, rows.workflow_row(task, marks, started_at, ended_at))
-
-        if stored is not None and stored.journal.failure is not None and task.state in FAILED_STATES:
-            row_keys = {f"step:{key}" for key in steps_to_retry_from(stored)}
-            own_rows = [replace(row, can_retry_from=row.key in row_keys) for row in own_rows]
 
         failed_steps = self._failed_steps(task)
         failed_members = self._read_failed(failed_steps[:members_max])
         failure = None
         if failed_members:
-            first = failed_members[0]
-            first_journal = find_journal(self._connections.app, first.id, with_texts=True)
-            failure = self._causes.failure_of(first, first_journal, {}, other_count=len(failed_steps) - 1)
-            if len(failed_steps) == 1 and first_journal is not None:
-                failure = _with_obstacle(failure, self._stored(first.id), task.id)
+            failure = self._failure_of_step(task, failed_members[0], other_count=len(failed_steps) - 1)
         elif task.state in FAILED_STATES:
             failure = self._causes.failure_of(_as_member(task, letter, ended_at), journal, calls)
             failure = _with_obstacle(failure, stored, task.id)
-        undos = Undos() if stored is None or journal is None else _undos_of(stored, journal)
 
         is_kept = letter is not None or task.state in {DEAD, PARKED}
         kept_ids = [task.id] if is_kept else [step.id for step in failed_steps if step.can_retry]
@@ -134,8 +126,8 @@ class TimelineOperations:
             ended_at=ended_at,
             failure=failure,
             retrying=None if task.state in _ENDED_STATES else self._retries.retry_for(task),
-            action=self._action_for(task, failure, kept_ids),
-            undos=undos,
+            action=self._action_for(task, stored, failure, kept_ids),
+            undos=_undos_of(stored, journal),
             kept_ids=kept_ids,
             notes=list(self._notes_on(task)),
         )
@@ -233,6 +225,14 @@ class TimelineOperations:
             return ()
         return [step for step in self._canvases.graph(task.id).failed if step.id != task.id]
 
+    def _failure_of_step(self, task: TaskDetails, step: MemberTask, other_count: int) -> Failure:
+        """Return the failure of another task of the workflow. If others have failed too, a retry may still help those."""
+        journal = find_journal(self._connections.app, step.id, with_texts=True)
+        failure = self._causes.failure_of(step, journal, {}, other_count=other_count)
+        if journal is None or other_count:
+            return failure
+        return _with_obstacle(failure, self._stored(step.id), task.id)
+
     def _read_failed(self, steps: Sequence[FailedStep]) -> list[MemberTask]:
         members = self._members.of_failed([step.id for step in steps]) if steps else []
         for member, step in zip(members, steps, strict=True):
@@ -244,11 +244,16 @@ class TimelineOperations:
 
     # The suggested action and the notes
 
-    def _action_for(self, task: TaskDetails, failure: Failure | None, kept_ids: Sequence[str]) -> Action | None:
+    def _action_for(
+        self, task: TaskDetails, stored: StoredJournal | None, failure: Failure | None, kept_ids: Sequence[str]
+    ) -> Action | None:
         if task.state == REVOKED and failure is None:
             return None
         if kept_ids:
             return _retry_action(failure, is_own_failure=task.id in kept_ids)
+        # Nothing but a retry runs these undos, and the journal can resume the task after its kept failure is gone.
+        if stored is not None and stored.journal.has_failed_undo:
+            return _retry_action(failure, is_own_failure=True)
 
         is_unknown = task.why.kind == "not_found" and self._connections.broker().facts.admin_sees_all
         if task.state in _ENDED_STATES or task.why.kind in {"finished", "group"} or is_unknown:
@@ -280,7 +285,19 @@ class TimelineOperations:
                 yield _HISTORY_IS_OFF.format(missing=missing)
 
 
-def _undos_of(stored: StoredJournal, view: JournalView) -> Undos:
+def _with_retry_points(shown: list[TimelineRow], task: TaskDetails, stored: StoredJournal | None) -> list[TimelineRow]:
+    """Set `TimelineRow.can_retry_from`."""
+    if stored is None or stored.journal.failure is None or task.state not in FAILED_STATES:
+        return shown
+
+    row_keys = {f"step:{key}" for key in steps_to_retry_from(stored)}
+    return [replace(row, can_retry_from=row.key in row_keys) for row in shown]
+
+
+def _undos_of(stored: StoredJournal | None, view: JournalView | None) -> Undos:
+    if stored is None or view is None:
+        return Undos()
+
     journal = stored.journal
     done = name_done_undos(stored)
     refusal = why_not_revoked(journal, terminate=False)

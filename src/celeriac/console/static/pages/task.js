@@ -92,7 +92,7 @@ const BUTTONS = {
   cancel: cancelButton,
   terminate: terminateButton,
   terminate_and_keep: terminateAndKeepButton,
-  retry: (page, { id, kept_ids: ids }) => retryButton(page, { ids: isWorkflow(page) ? [id] : ids }),
+  retry: (page, { id, kept_ids: ids }) => retryButton(page, { ids: isWorkflow(page) || !ids.length ? [id] : ids }),
   retry_from_step: (page, { failure }) => retryFromButton(page, failure.retry_task_id, failure.retry_step, `Retry from ${failure.retry_step}`),
   delete: (page, { kept_ids: ids }) => deleteButton(page, { ids }),
   run_now: (page, { id, queue }) => runNowButton(page, { queue, ids: [id] }),
