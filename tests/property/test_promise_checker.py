@@ -120,6 +120,12 @@ CASES = [
         "a charge refused, a FAILURE, a resend, a PENDING",
         "a charge refused, a FAILURE, a cancel, a REVOKED",
     ),
+    (
+        3,
+        PLAIN_ORDER,
+        "a charge refused, a FAILURE, retry, a PENDING, a FAILURE, a PENDING",
+        "a charge refused, a FAILURE, a resend, retry, a PENDING, a FAILURE, a PENDING",
+    ),
     (3, INVOICE, "a bill refused, a FAILURE, a cancel, a REVOKED", "a bill refused, a FAILURE, a resend, a PENDING"),
     (4, DEPOSIT, "a read, deploy, b read, a write", "a read, kill, b read, a write"),
     (4, DEPOSIT, "a read begins, b read, a read ends", "a read refused, b read, a read"),
@@ -209,6 +215,12 @@ CASES = [
     ),
     (10, CANCELLABLE, "a charge, a leave:parts, a cancel, a undo", "a charge, a leave:parts, a cancel, a REVOKED"),
     (10, MEMBER, "a charge, a cancel, a undo:ship", "a charge, kill, a cancel, a undo:ship"),
+    (
+        10,
+        MEMBER,
+        "a charge, a cancel, a undo:charge refused, a REVOKED, repair",
+        "a charge, a cancel, a undo:charge refused, a REVOKED, discard, repair",
+    ),
     (10, LATE_BLOCK, "a write, a cancel, a REVOKED", "a write, kill, a cancel, a REVOKED"),
     (
         10,

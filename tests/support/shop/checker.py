@@ -148,12 +148,23 @@ class _JobChecker:
         is_late = block.name in self._job.late_blocks
         return is_late and block.name in self._job.rate_limited_parts and self._is_killed(effect)
 
+    def _failed_undos_of_members(self) -> list[Operation]:
+        """Return the refused undos of called tasks. Each is a failure of that task, for which its caller does not wait."""
+        return [undo for undo in self._undos if undo.outcome == "refused" and self._is_undo_of_member(undo)]
+
+    def _is_undo_of_member(self, work: Operation) -> bool:
+        return any(block.is_in_member and undo_of(block.name) == work.subject for block in blocks_of(self._job))
+
     def _is_halted_in_member(self, work: Operation) -> bool:
-        """Return whether work is an undo of a called task, and was held up by the failure of one of those."""
-        subjects = [undo_of(block.name) for block in blocks_of(self._job) if block.is_in_member]
-        failures = [undo for undo in self._history.work_on(self._name, *subjects) if undo.outcome == "refused"]
+        """Return whether work is an undo of a called task, and had to wait for the retry of a failed one."""
+        failures = self._failed_undos_of_members()
         is_retried = any(self._is_retried_between(failure.ended, work.began) for failure in failures)
-        return work.subject in subjects and is_retried
+        return is_retried and self._is_undo_of_member(work)
+
+    def _is_dropped(self, block: Block) -> bool:
+        """Return whether somebody may have terminated the task of a block, or have deleted the failure of its undos."""
+        is_discarded = self._of("discard") and self._failed_undos_of_members()
+        return self._is_terminated() or (block.is_in_member and bool(self._of("delete") or is_discarded))
 
     def _may_have_hit_time_limit(self) -> bool:
         work = [work for name in self._sharers() for work in self._history.of(name, "work")]
@@ -197,6 +208,15 @@ class _JobChecker:
         """Return whether a state is the one that a deletion stores at once for a workflow without a durable caller."""
         is_deleted = any(deletion.began < seen.began for deletion in self._of("delete"))
         return is_deleted and seen.subject == "REVOKED" and not self._is_durable
+
+    def _is_stored_again(self, seen: Operation) -> bool:
+        """Return whether a state may be the old failure, stored by a second send between a retry and its run."""
+        if seen.subject != "FAILURE" or not self._is_durable:
+            return False
+
+        retries = [retry for retry in self._of("retry") if retry.began < seen.began]
+        is_run_due = retries and not self._history.between(self._name, "work", retries[-1].began, seen.began)
+        return bool(is_run_due) and self._history.has_begun(self._name, "resend", before=seen.began)
 
     def _is_killed(self, work: Operation) -> bool:
         """Return whether the process of some work was killed or cut off before its outcome was certainly stored.
@@ -301,7 +321,7 @@ class _JobChecker:
             return
 
         for seen in self._of("see"):
-            if self._is_deleted_workflow(seen):
+            if self._is_deleted_workflow(seen) or self._is_stored_again(seen):
                 continue
 
             for work in self._of("work"):
@@ -346,7 +366,11 @@ class _JobChecker:
             return
 
         for earlier, later in pairwise(self._of("see")):
-            if earlier.subject not in FINAL_STATES or later.subject == earlier.subject:
+            if (
+                earlier.subject not in FINAL_STATES
+                or later.subject == earlier.subject
+                or self._is_stored_again(earlier)
+            ):
                 continue
 
             is_repeated = any(self._is_revived_by_kill(work) and work.ended > earlier.began for work in self._work)
@@ -585,10 +609,7 @@ class _JobChecker:
         promise = 12 if self._is_revoked_in_transaction() else 10
         for undo in self._undos[:1]:
             causes = ["cancel", "terminate", "delete", "catch"]
-            is_of_member = any(
-                block.is_in_member and undo_of(block.name) == undo.subject for block in blocks_of(self._job)
-            )
-            may_have_timed_out = is_of_member and any(
+            may_have_timed_out = self._is_undo_of_member(undo) and any(
                 wait.began_at_s + self._job.timeout_s <= undo.began_at_s for wait in self._of("wait")
             )
             if not (may_have_timed_out or self._history.has_begun(self._name, *causes, before=undo.began)):
@@ -640,8 +661,8 @@ class _JobChecker:
 
         # An undo that has failed was retried after the repair.
         is_over = self._state in {"SUCCESS", "REVOKED"} or (self._of("repair") and self._has_given_up())
-        is_terminated = self._is_terminated() or (block.is_in_member and self._of("delete"))
-        if is_over and undone == float("inf") and not (is_terminated or self._may_have_missed_step(block, effects[-1])):
+        may_be_missing = self._is_dropped(block) or self._may_have_missed_step(block, effects[-1])
+        if is_over and undone == float("inf") and not may_be_missing:
             yield self._breach(10, f"is {self._state} without its {undo_of(block.name)}")
 
     def _check_undo_is_owed(self, block: Block, undos: list[Operation]) -> Iterator[Breach]:
