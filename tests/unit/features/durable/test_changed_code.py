@@ -81,7 +81,7 @@ def test_an_unguarded_edit_is_foreseen_and_stops_the_task_until_a_rollback(
     app, sandbox, did, release, subscription, retry, edit, text
 ):
     release.add(edit)
-    problem = find_replay_problem(find_stored(app, subscription.id))
+    problem = find_replay_problem(find_stored(app, subscription.id)).text
     assert text in problem
     assert "durable.changed" in problem
     sandbox.advance(100)
@@ -175,15 +175,15 @@ def test_a_check_reports_a_body_that_raises_hangs_or_is_not_durable(app, sandbox
     check = partial(find_replay_problem, find_stored(app, result.id))
     assert check() is None
     code.append({}.popitem)
-    assert "raises KeyError" in check()
+    assert "raises KeyError" in check().text
     code.append(partial(int, "text"))
-    assert "ValueError" in check()
+    assert "ValueError" in check().text
     gate = threading.Event()
     code.append(gate.wait)
-    assert "has not ended" in check(timeout_s=0.01)
+    assert "has not ended" in check(timeout_s=0.01).text
     gate.set()
     task.durable = False
-    assert "no durable task" in check()
+    assert "no durable task" in check().text
 
 
 @pytest.mark.parametrize("rest", ["ship", "ship in a branch", "return"])

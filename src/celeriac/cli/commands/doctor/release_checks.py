@@ -80,8 +80,8 @@ def _check_journals(app: Celeriac, sample: int) -> Iterator[Finding]:
     deadline = time.monotonic() + _REPLAY_S_MAX
     replayed = 0
     early_events = 0
-    counts = Counter[str]()
-    examples: dict[str, str] = {}
+    counts = Counter[tuple[str, bool]]()
+    examples: dict[tuple[str, bool], str] = {}
     for stored in oldest_journals(app, sample):
         if time.monotonic() > deadline:
             yield Finding("warning", "release", f"the replay was stopped after {_REPLAY_S_MAX:g} s")
@@ -93,12 +93,14 @@ def _check_journals(app: Celeriac, sample: int) -> Iterator[Finding]:
         # An early event has arrived before the task waits for it. The replay ends before the code that would read it.
         early_events += sum(event.name not in awaited for event in stored.journal.events)
         if problem := find_replay_problem(stored):
-            counts[stored.journal.task] += 1
-            examples.setdefault(stored.journal.task, f"(for example {stored.task_id}): {problem}")
+            kind = (stored.journal.task, problem.goes_on)
+            counts[kind] += 1
+            examples.setdefault(kind, f"(for example {stored.task_id}): {problem.text}")
 
-    for task, count in counts.items():
-        text = f"this code cannot continue {counted(count, 'journal')} of {task} {examples[task]}"
-        yield Finding("error", "release", one_line(text, _LINE_CHARS_MAX))
+    for (task, goes_on), count in counts.items():
+        effect = "changes the undos of" if goes_on else "cannot continue"
+        text = f"this code {effect} {counted(count, 'journal')} of {task} {examples[task, goes_on]}"
+        yield Finding("warning" if goes_on else "error", "release", one_line(text, _LINE_CHARS_MAX))
     if early_events:
         text = f"did not check {counted(early_events, 'unread event')} for which no task is waiting yet"
         yield Finding("note", "release", text)
