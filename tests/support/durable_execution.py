@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import sys
 import threading
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from dataclasses import dataclass, replace
 from decimal import Decimal
@@ -17,7 +18,7 @@ from typing import Any, NamedTuple
 
 from celeriac import Celeriac, durable, group
 from celeriac._core.model.runs.context import get_current_run
-from celeriac.exceptions import ChordError
+from celeriac.exceptions import ChordError, TaskRevokedError
 from celeriac.testing import Sandbox
 from support.durable_programs import LAST_EVENT, TASK_TRIES, UNIT_S, Action, Program
 
@@ -59,7 +60,30 @@ class Work:
     """The number of attempts that the retry options of its step allow."""
     is_declined: bool = False
     revokes: bool = False
+    is_cut_off: bool = False
+    """Whether a disturbed execution is killed between its effect and its record."""
     item: int | None = None
+    blocks: tuple[str, ...] = ()
+    """The ids of the blocks around it."""
+    handled_blocks: tuple[str, ...] = ()
+    """The blocks that errors have left before it, if it is in no handler."""
+    handling_blocks: tuple[str, ...] = ()
+    """The blocks that were left by the error in whose handler it is."""
+
+
+@dataclass
+class Block:
+    """What one run has seen of one use of `durable.undo`."""
+
+    outer_ids: tuple[str, ...]
+    precedes_step: bool
+    has_own_name: bool
+    is_left: bool = False
+    error: Exception | None = None
+
+
+class Undo(NamedTuple):
+    block_id: str
 
 
 class Outcome(NamedTuple):
@@ -99,11 +123,13 @@ class Execution:
         """The runs of each body, by task id."""
         self.effects: list[Work] = []
         self.attempts = Counter[Work]()
+        self.history: list[Work | Undo] = []
+        """Each attempt at any work, and each undo."""
+        self._cut_off: set[Work] = set()
         self.accepted: list[bool] = []
         self.sent_events: list[Approval] = []
         """The well-formed events that were accepted."""
         self.continuations = 0
-        self.is_revoked_after_failure = False
         self.app = Celeriac("programs", broker="memory://", backend="memory://")
         self.app.conf.task_crash_limit = 1000
         self.app.conf.result_expires = None
@@ -114,6 +140,13 @@ class Execution:
         @self.app.task(name="plain")
         def plain(work: Work) -> Verdict:
             return self.verdict(replace(work, owner=f"site {work.site}"))
+
+        @self.app.task(name="undo")
+        def undo(block_id: str, owner: str, site: int, revokes: bool) -> None:
+            if revokes:
+                self.app.AsyncResult(TASK_ID).revoke()
+            self.history.append(Undo(block_id))
+            self.effects.append(Work(owner, site, block_id))
 
         @self.app.task(name="continuation")
         def continuation() -> None:
@@ -135,6 +168,8 @@ class Execution:
             "Approval": Approval,
             "ChordError": ChordError,
             "Declined": Declined,
+            "TaskRevokedError": TaskRevokedError,
+            "Verdict": Verdict,
             "__name__": "program",
         }
         exec(compile(self.program.source, "<program>", "exec"), names)
@@ -163,9 +198,14 @@ class Execution:
                     break
                 self._notify(result, LAST_EVENT)
             assert result.ready(), "the task never ends"
-            sandbox.advance(10 * _ROUND_S)  # children clean up, and spent timers come due
+            sandbox.advance(10 * _ROUND_S)  # children are undone, and spent timers come due
             assert all(self.app.AsyncResult(task_id).ready() for task_id in self.runs), "a child never ends"
-            return self._outcome(result)
+            outcome = self._outcome(result)
+
+            # A task that has failed still owes its undos.
+            result.revoke()
+            sandbox.advance(_ROUND_S)
+            return outcome
 
     def _crash_after_every_record(self) -> None:
         self.sandbox.crash_at("after_record", times=10**6)
@@ -178,7 +218,6 @@ class Execution:
 
     def _act(self, action: Action, result: Any) -> None:
         if action.kind == "revoke":
-            self.is_revoked_after_failure |= result.state == "FAILURE"
             result.revoke()
         elif action.kind == "duplicate":
             if self.is_disturbed:
@@ -231,12 +270,16 @@ class Execution:
         ):
             self.is_deployed = True
             self.visits_before_deploy = runs[-1].visits
-        self.runs[task.request.id].append(Run(self, task.name))
+        self.runs[task.request.id].append(Run(self, task.name, task.request.id))
         return self.runs[task.request.id][-1]
 
     # The functions of steps
 
     def number(self, work: Work) -> int:
+        self.history.append(work)
+        if work in self._cut_off:  # the service honors the idempotency key
+            return work.site
+
         self.attempts[work] += 1
         if work.revokes:
             self.app.AsyncResult(TASK_ID).revoke()
@@ -245,6 +288,9 @@ class Execution:
         if work.is_declined:
             raise Declined(work.site, Verdict.FRAUD)
         self.effects.append(work)
+        if work.is_cut_off and self.is_disturbed:
+            self._cut_off.add(work)
+            self.sandbox.kill()
         return work.site
 
     def verdict(self, work: Work) -> Verdict:
@@ -258,8 +304,9 @@ class Execution:
 
     def items(self, after: int | None, work: Work) -> Iterator[int]:
         """Work on three items, of which the second may fail or revoke the task."""
+        plain_work = replace(work, outages=0, tries=None, is_declined=False, revokes=False)
         for item in range((after or 0) + 1, 4):
-            self.number(replace(work, item=item) if item == 2 else Work(work.owner, work.site, work.key, item=item))
+            self.number(replace(work if item == 2 else plain_work, item=item))
             yield item
 
     async def anumber(self, work: Work) -> int:
@@ -282,6 +329,7 @@ class Execution:
         """Honor the key, as a concurrent step must: the kill after another step's record may interrupt it."""
         if not self.attempts[work]:
             return self.number(work)
+        self.history.append(work)
         if work.is_declined:
             raise Declined(work.site, Verdict.FRAUD)
         return work.site
@@ -290,13 +338,15 @@ class Execution:
 class Run:
     """One run of a body."""
 
-    def __init__(self, execution: Execution, owner: str) -> None:
+    def __init__(self, execution: Execution, owner: str, task_id: str) -> None:
         self.execution = execution
+        self.task_id = task_id
         self.owner = owner
         self.seen: list[str] = []
         self.events: list[Approval] = []
-        self.cancelled_at: set[int] = set()
-        """The positions in `seen` of the concurrent steps of which one has raised `Cancelled`."""
+        self.blocks: dict[str, Block] = {}
+        """The blocks that it has entered, by ids that are the same in each run."""
+        self._open_ids: tuple[str, ...] = ()
         self.is_killed = False
         self.visits = 0
         """How often the body has passed the edited place."""
@@ -306,7 +356,32 @@ class Run:
             self.visits += 1
 
     def work(self, site: int, key: str, **behavior: Any) -> Work:
-        return Work(self.owner, site, key, **behavior)
+        error = sys.exc_info()[1]
+        errors = {block_id: block.error for block_id, block in self.blocks.items() if block.error is not None}
+        return Work(
+            self.owner,
+            site,
+            key,
+            blocks=self._open_ids,
+            handled_blocks=() if error else tuple(errors),
+            handling_blocks=tuple(block_id for block_id in errors if errors[block_id] is error),
+            **behavior,
+        )
+
+    @contextmanager
+    def undo(self, name: str, site: int, revokes: bool, **facts: bool) -> Iterator[None]:
+        block_id = f"{self.task_id} {len(self.blocks)} at {site}"
+        block = self.blocks[block_id] = Block(self._open_ids, **facts)
+        self._open_ids += (block_id,)
+        try:
+            with durable.undo(name, self.execution.app.tasks["undo"].s(block_id, self.owner, site, revokes)):
+                yield
+            block.is_left = True
+        except Exception as error:
+            block.error = error
+            raise
+        finally:
+            self._open_ids = block.outer_ids
 
     def see(self, value: Any) -> None:
         self.seen.append(describe(value))
@@ -330,6 +405,8 @@ class Run:
     # which they end is fixed, and is not the order in which they start.
 
     def on_threads(self, **works: Work) -> None:
+        # Steps on threads do not wait for the undos of handled errors, unless the body has made a call since.
+        works = {name: replace(work, handled_blocks=()) for name, work in works.items()}
         turns = [threading.Event() for _ in range(len(works) + 1)]
         turns[0].set()
         stops: list[BaseException] = []
@@ -388,13 +465,11 @@ class Run:
     def _see_all(self, outcomes: list[Any], *order: str) -> None:
         errors = [outcome for outcome in outcomes if isinstance(outcome, BaseException)]
         for error in errors:
-            if not isinstance(error, (Exception, durable.Cancelled)):
-                raise error  # a suspension or a kill
-        if any(isinstance(error, durable.Cancelled) for error in errors):
-            self.cancelled_at.add(len(self.seen))
-        self.see([*order, *(outcome for outcome in outcomes if not isinstance(outcome, durable.Cancelled))])
+            if not isinstance(error, Exception):
+                raise error  # a suspension, a cancellation or a kill
+        self.see([*order, *outcomes])
         if errors:
-            raise min(errors, key=lambda error: isinstance(error, Exception))  # a cancellation comes first
+            raise errors[0]
 
     async def gather(self, **works: Work) -> None:
         ended: list[str] = []

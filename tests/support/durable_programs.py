@@ -1,6 +1,6 @@
 """Random durable tasks, as source code, and what happens to them from outside. `support.durable_execution` runs them.
 
-In the source, `execution` has the functions of steps, and `run` notes what the body sees. Every duration is a multiple of
+In the source, `execution` has the functions of steps, and `run` notes what the body sees, and the edges of its blocks. Every duration is a multiple of
 `UNIT_S` and every action has an offset of its own, so that no two things are due at the same time.
 """
 
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import random
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
@@ -22,7 +23,7 @@ _NAMES = ("a", "b", "c")
 _VALUES = ("number", "verdict", "debts", "pair")
 _DEPTH_MAX = 2
 _CALL_TIMEOUT_S = UNIT_S + 20
-_ERRORS = "Declined, ConnectionError, ChordError, durable.WaitTimeout"
+_ERRORS = "Declined, ConnectionError, ChordError, durable.WaitTimeout, TaskRevokedError"
 
 
 class Action(NamedTuple):
@@ -60,7 +61,7 @@ class Program:
 
 
 def generate(seed: int, *, is_async: bool, with_edit: bool = False) -> Program:
-    generator = _Generator(seed, is_async)
+    generator = _Generator(seed, is_async, with_edit)
     program = generator.generate()
     if with_edit:
         generator.add_edit()
@@ -72,7 +73,7 @@ def _indented(lines: list[str]) -> list[str]:
 
 
 class _Generator:
-    def __init__(self, seed: int, is_async: bool) -> None:
+    def __init__(self, seed: int, is_async: bool, with_edit: bool) -> None:
         self.chance = random.Random(seed)
         self.is_async = is_async
         self.program = Program(seed)
@@ -80,10 +81,13 @@ class _Generator:
         # A few kinds of statement meet each other more often than all of them would.
         self.simple = [
             self.step,
-            *self.chance.sample([self.loop, self.sleep, self.wait, self.call, self.concurrent, self.done], 3),
+            *self.chance.sample([self.loop, self.sleep, self.wait, self.call, self.concurrent], 3),
         ]
+        self.has_undos = self.chance.random() < 0.75
         self.is_in_child = False
         self.is_cancelled = self.chance.random() < 0.4
+        # A revocation during a step stops the task at its next call, which differs between two releases.
+        self.steps_revoke = self.is_cancelled and not with_edit
 
     def generate(self) -> Program:
         self.program.needs_worker = self.is_cancelled
@@ -118,12 +122,14 @@ class _Generator:
             f"    {'pass' if edit.kind == 'add' else steps['old']}",
             "run.visit()",
         ]
-        if self.is_cancelled:  # the cancellation has to reach the same call in both releases
-            edited = ["with durable.shielded():", *_indented(edited)]
         body = self.program.bodies["main"]
         cycle = [*body[3:-1], f"    run.waited({self.durable('sleep', repr('cycle'), UNIT_S)})"]
         position = self.chance.choice(
-            [index for index, line in enumerate(cycle) if "durable." in line and line[-1] != ":"]
+            [
+                index
+                for index, line in enumerate(cycle)
+                if "durable." in line and line[-1] != ":" and "cancel(" not in line
+            ]
         )
         margin = cycle[position].removesuffix(cycle[position].lstrip())
         cycle[position:position] = [margin + line for line in edited]
@@ -133,36 +139,62 @@ class _Generator:
         self.program.bodies[name] = [
             "@durable_task",
             f"{'async def' if self.is_async else 'def'} {name}(self):",
-            *_indented(["run = execution.begin(self)", *self.block(depth, most=5), "return run.seen"]),
+            *_indented(["run = execution.begin(self)", *self.suite(depth, most=5), "return run.seen"]),
         ]
 
-    def block(self, depth: int, most: int = 2) -> list[str]:
+    def suite(self, depth: int, most: int = 2) -> list[str]:
         lines = []
         for _ in range(self.chance.randint(most // 2, most)):
             is_compound = depth < _DEPTH_MAX and self.chance.random() < 0.5
             kinds = [self.branch, self.repeat, self.guarded, self.guarded] if is_compound else self.simple
-            lines += self.chance.choice(kinds)(depth + 1)
+            lines += self.undoable(self.chance.choice(kinds), depth + 1)
         return lines
 
-    # Statements with blocks
+    def undoable(self, statement: Callable[[int], list[str]], depth: int) -> list[str]:
+        """Return a statement, perhaps in some blocks, each of which comes before its step, after it, or has none."""
+        if not self.has_undos or self.chance.random() < 0.6:
+            return statement(depth)
+
+        self.program.needs_worker |= self.is_in_child  # eager mode does not undo a failed member
+        site = next(self.sites)
+        place = self.chance.choice(["before", "before", "after", "alone"])
+        # A name that other steps have too may be counted differently for blocks, so its block may be undone in doubt.
+        has_own_name = self.chance.random() < 0.7 or place == "alone"
+        name = f"own {site}" if has_own_name else self.chance.choice(_NAMES)
+        step = [] if place == "alone" else self.step(depth, name)
+        revokes = self.steps_revoke and self.chance.random() < 0.2
+        facts = f"precedes_step={place == 'before'}, has_own_name={has_own_name}"
+        opening = f"with run.undo({name!r}, {site}, {revokes=}, {facts}):"
+
+        inner = self.undoable(statement, depth)
+        if self.chance.random() < 0.1:
+            inner += ["if run.is_odd():", *_indented(self.chance.choice([self.give_up(), self.refuse()]))]
+        return [*step, opening, *_indented(inner)] if place == "after" else [opening, *_indented([*step, *inner])]
+
+    def give_up(self) -> list[str]:
+        return [self.durable("cancel", repr("no stock"))]
+
+    def refuse(self) -> list[str]:
+        return [f"raise Declined({next(self.sites)}, Verdict.FRAUD)"]
+
+    # Compound statements
 
     def branch(self, depth: int) -> list[str]:
-        return ["if run.is_odd():", *_indented(self.block(depth)), "else:", *_indented(self.block(depth))]
+        return ["if run.is_odd():", *_indented(self.suite(depth)), "else:", *_indented(self.suite(depth))]
 
     def repeat(self, depth: int) -> list[str]:
-        return ["for _ in range(2):", *_indented(self.block(depth))]
+        return ["for _ in range(2):", *_indented(self.suite(depth))]
 
     def guarded(self, depth: int) -> list[str]:
-        lines = ["try:", *_indented(self.block(depth, most=3))]
+        lines = ["try:", *_indented(self.suite(depth, most=3))]
         if self.chance.random() < 0.25:
             # A step comes first, because it stops a suspended body from seeing more.
-            compensation = [*self.step(depth), *self.block(depth, most=1)]
-            return [*lines, "finally:", "    if not run.is_killed:", *_indented(_indented(compensation))]
-        caught = self.chance.choice([_ERRORS, f"{_ERRORS}, durable.Cancelled"])
-        handler = ["run.see(error)", *self.block(depth)]
-        if self.chance.random() < 0.2:
-            handler.append("raise")
-        return [*lines, f"except ({caught}) as error:", *_indented(handler)]
+            last_steps = [*self.step(depth), *self.suite(depth, most=1)]
+            return [*lines, "finally:", "    if not run.is_killed:", *_indented(_indented(last_steps))]
+        handler = ["run.see(error)", *self.suite(depth)]
+        if self.chance.random() < 0.25:
+            handler.append(self.chance.choice(["raise", "raise", self.durable("cancel", "error")]))
+        return [*lines, f"except ({_ERRORS}) as error:", *_indented(handler)]
 
     # Durable calls
 
@@ -187,12 +219,14 @@ class _Generator:
             fields.append(f"outages={self.chance.randint(1, depth + 1)}, tries={tries}")
         if self.chance.random() < 0.1 * (depth - 1):
             fields.append("is_declined=True")
-        if may_revoke and self.is_cancelled and not self.is_in_child and self.chance.random() < 0.15:
+        if may_revoke and self.steps_revoke and not self.is_in_child and self.chance.random() < 0.15:
             fields.append("revokes=True")
+        if name not in ("items", "call") and self.chance.random() < 0.3:
+            fields.append("is_cut_off=True")
         return f"run.work({', '.join(fields)})"
 
-    def step(self, depth: int) -> list[str]:
-        name = self.chance.choice(_NAMES)
+    def step(self, depth: int, name: str = "") -> list[str]:
+        name = name or self.chance.choice(_NAMES)
         named, tries = self.named(name)
         function = f"execution.{'a' * self.is_async}{self.chance.choice(_VALUES)}"
         return [f"run.see({self.durable('step', named, function, self.work(name, depth, tries, may_revoke=True))})"]
@@ -201,9 +235,6 @@ class _Generator:
         named, tries = self.named("items")
         function = f"execution.{'a' * self.is_async}items"
         return [self.durable("loop", named, function, self.work("items", depth, tries, may_revoke=True))]
-
-    def done(self, _depth: int) -> list[str]:
-        return [f"run.see(durable.done({self.chance.choice([*_NAMES, *EVENTS, 'nap', 'call', 'items'])!r}))"]
 
     def sleep(self, _depth: int) -> list[str]:
         return [f"run.waited({self.durable('sleep', repr('nap'), str(self.chance.randint(0, 2) * UNIT_S))})"]
@@ -242,13 +273,14 @@ class _Generator:
 
     def member(self, depth: int) -> str:
         countdown = self.chance.choice(["", "", f".set(countdown={2 * UNIT_S})"])
-        return f"plain.si({self.work('call', depth)}){countdown}"
+        return f"plain.si({self.work('call', depth, may_revoke=True)}){countdown}"
 
     def concurrent(self, _depth: int) -> list[str]:
         """Steps that start in the order of their names, and end in the order in which they are listed."""
         names = self.chance.sample(["x", "y", "z"], self.chance.randint(2, 3))
         works = ", ".join(
-            f"{name}=run.work({next(self.sites)}, durable.key({name!r}), is_declined={self.chance.random() < 0.15})"
+            f"{name}=run.work({next(self.sites)}, durable.key({name!r}), is_declined={self.chance.random() < 0.15}, "
+            f"is_cut_off={self.chance.random() < 0.2})"
             for name in names
         )
         if not self.is_async:
