@@ -85,7 +85,7 @@ def check_on_django(request, folder, plan, **times):
     fail_on_breach(plan.seed, History(Recorder(folder).entries(), play.lag_s), folder)
 
 
-@pytest.mark.parametrize(("broker", "seed"), [("redis", 294)])
+@pytest.mark.parametrize(("broker", "seed"), [("redis", 471)])
 def test_a_few_jobs_keep_the_promises(site, seed):
     """No verdict depends on the machine's speed: a worker may lag for as long as any test waits, and keeps its lease."""
     check(site, draw_plan(seed, SMALL), lag_s=WAIT_S, lease_s=WAIT_S)
