@@ -176,10 +176,13 @@ def test_doctor_names_the_changes_that_would_keep_an_undo_from_running(site):
     for new_code, text in [
         (code.replace("remind", "notify"), "it owes the undo jobs.remind; keep a task registered under that name"),
         (code.replace("(durable=True)", ""), "and it owes the undos of ['thank']"),
-        (wider, "warning: this code changes the undos of 1 journal"),
     ]:
         write(site.folder, jobs=new_code)
         assert text in report(site, "--replay")
+
+    # The task goes on in a wider block, so that does not stop the deploy.
+    write(site.folder, jobs=wider)
+    assert "the block of 'charge' is new or wider" in report(site, "--replay", code=0)
 
 
 def test_doctor_and_failures_show_a_mismatch_with_its_whole_remedy_on_lines_of_its_own(site):
