@@ -20,6 +20,7 @@ HELD = "held"
 """A queue that is paused."""
 BOOKINGS = [f"booking {number}" for number in range(3)]
 FAILED_JOBS = ("retried job", "cancelled job")
+TRIPS = ("confirmed trip", "cancelled trip", "abandoned trip", "lapsed trip")
 ROWS = [f"row {number}" for number in range(120)]
 """Enough steps for a journal with pages."""
 EFFECTS = [
@@ -29,6 +30,7 @@ EFFECTS = [
     *("first then second", "member", "right", "left+right", "repaired", "intact+repaired", "errback", "failed"),
     *("ship ann home", "woke", "part", "sum part"),
     *("deliver retried job", "unpack cancelled job"),
+    *("unbook cancelled trip", "unbook abandoned trip", "unbook lapsed trip"),
     *("shared", "shared then waiter", "early then latecomer", "debounced 3", "published"),
     *("ask spent", "ask held", "second question", "imported", "mapped 1", "mapped 2", "patch ['name'] (1, 2)"),
 ]
@@ -151,16 +153,27 @@ def deliver(name):
 
 @app.task(durable=True)
 def delivery(name):
-    try:
+    with durable.undo("pack", note.s(f"unpack {name}")):
         durable.step("pack", effect, f"pack {name}")
         durable.step("deliver", deliver, name)
-    except durable.Cancelled:
-        durable.step("unpack", effect, f"unpack {name}")
 
 
 @app.task(durable=True)
 def failed_job(name):
     durable.call("delivery", delivery.s(name))
+
+
+@app.task(durable=True)
+def trip(name):
+    """The stored trips owe their undos while they wait, or have ended their bodies and wait for the first undo."""
+    try:
+        with durable.undo("book", note.s(f"unbook {name}").set(queue=HELD)):
+            durable.step("book", effect, f"book {name}")
+            if name == "abandoned trip":
+                durable.cancel(KeyError("sold out"))
+            durable.wait_for("confirmation", timeout=0 if name == "lapsed trip" else None)
+    except durable.WaitTimeout:
+        return "lapsed"
 
 
 @app.task(bind=True, unique_for=CENTURY.total_seconds())
@@ -290,6 +303,9 @@ def send_work():
     for name in FAILED_JOBS:
         failed_job.apply_async([name], task_id=name)
     wait_until(lambda: all(map(operations.failures.find, FAILED_JOBS)))
+    for name in TRIPS:
+        trip.apply_async([name], task_id=name)
+    wait_until(lambda: sum("unbook" in repr(task) for task in operations.queues.peek(HELD, limit=100)) == 2)
     sleeper.delay()
     interview.delay()
     note.apply_async(["finished"], task_id="finished").get(120)
@@ -314,6 +330,8 @@ def release_work():
     app.schedules.trigger("yearly")
     operations.failures.retry(["repaired", "retried job"])
     app.AsyncResult("cancelled job").revoke()
+    app.AsyncResult("cancelled trip").revoke()
+    app.AsyncResult("confirmed trip").notify("confirmation")
     operations.queues.running_now("celery", ["delayed", "retried", "owner"]).run()
     app.AsyncResult("owner").get(120)  # before its waiter looks again, which would give up in a store over a week old
     operations.queues.resume("celery", key="tenant=acme")
@@ -321,6 +339,8 @@ def release_work():
     operations.queues.resume(HELD)
 
     assert GroupResult.restore("group", app=app).get(120) == ["done", "member"]
+    outcomes = [repr(app.AsyncResult(name).get(120, propagate=False)) for name in TRIPS]
+    assert outcomes == ["None", "TaskRevokedError('revoked')", "KeyError('sold out')", "'lapsed'"], outcomes
     assert output_of("importer") == (["begun", "checked", "imported"], [])
     assert output_of("interrupted") == (["second attempt"], ["first attempt"])
     wait_until(lambda: app.AsyncResult("revoked").state == app.AsyncResult("expired").state == "REVOKED")
