@@ -10,6 +10,7 @@ import itertools
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Literal, NamedTuple
 
 UNIT_S = 1000
@@ -167,9 +168,24 @@ class _Generator:
         opening = f"with run.undo({name!r}, {site}, {revokes=}, {facts}):"
 
         inner = self.undoable(statement, depth)
-        if self.chance.random() < 0.1:
-            inner += ["if run.is_odd():", *_indented(self.chance.choice([self.give_up(), self.refuse()]))]
-        return [*step, opening, *_indented(inner)] if place == "after" else [opening, *_indented([*step, *inner])]
+        is_handled = self.chance.random() < 0.3
+        if is_handled:
+            inner += self.chance.choice([self.refuse, partial(self.step_with, "is_declined=True")])()
+        elif self.chance.random() < 0.1:
+            inner += ["if run.is_odd():", *_indented(self.chance.choice([self.give_up, self.refuse])())]
+
+        lines = [*step, opening, *_indented(inner)] if place == "after" else [opening, *_indented([*step, *inner])]
+        if self.steps_revoke and not self.is_in_child and self.chance.random() < 0.15:
+            lines = [*self.step_with("revokes=True"), *lines]  # the cancellation meets the edge of the block
+        if is_handled:
+            handler = ["run.see(error)", *self.chance.choice([[], self.step(0)])]
+            lines = ["try:", *_indented(lines), f"except ({_ERRORS}) as error:", *_indented(handler)]
+        return lines
+
+    def step_with(self, behavior: str) -> list[str]:
+        function = f"execution.{'a' * self.is_async}number"
+        work = f"run.work({next(self.sites)}, durable.key('d'), {behavior})"
+        return [f"run.see({self.durable('step', repr('d'), function, work)})"]
 
     def give_up(self) -> list[str]:
         return [self.durable("cancel", repr("no stock"))]
@@ -191,10 +207,11 @@ class _Generator:
             # A step comes first, because it stops a suspended body from seeing more.
             last_steps = [*self.step(depth), *self.suite(depth, most=1)]
             return [*lines, "finally:", "    if not run.is_killed:", *_indented(_indented(last_steps))]
-        handler = ["run.see(error)", *self.suite(depth)]
+        error = f"error_{depth}"  # the end of an inner handler deletes its variable
+        handler = [f"run.see({error})", *self.suite(depth)]
         if self.chance.random() < 0.25:
-            handler.append(self.chance.choice(["raise", "raise", self.durable("cancel", "error")]))
-        return [*lines, f"except ({_ERRORS}) as error:", *_indented(handler)]
+            handler.append(self.chance.choice(["raise", "raise", self.durable("cancel", error)]))
+        return [*lines, f"except ({_ERRORS}) as {error}:", *_indented(handler)]
 
     # Durable calls
 
