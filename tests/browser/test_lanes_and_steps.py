@@ -187,7 +187,7 @@ def test_a_cancellation_names_the_undo_and_a_failed_undo_is_retried(shop, page, 
     expect(page.get_by_text("Retried 1 workflow.")).to_be_visible()
     off_loop(drain, shop)
     expect(page.locator("dl.values div", has_text="Undone")).to_contain_text('"charge" (shop.refund)')
-    assert (result.state, len(refunds)) == ("REVOKED", 2)
+    assert (shop.operations.tasks.journal(result.id).end, len(refunds)) == ("REVOKED", 2)
 
 
 def test_a_call_links_to_its_task(shop, page, drain):

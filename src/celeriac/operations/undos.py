@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import BackendUnavailable
+from celeriac._core.model.states import IGNORED
 from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal, journals_of
 from celeriac._features.durable.journals.views import describe_block
@@ -21,6 +22,7 @@ from celeriac._features.durable.stopping import journals_that_owe
 _NAMED_MAX = 10
 _GIVEN_UP = "it has given up and has done its undos, so it stays failed; to remove it from the list, delete its failure"
 _UNDO_FAILED = "one of its undos has failed, and a cancellation changes nothing; `celeriac retry` continues the undos"
+_IGNORED = "it has ended by raising Ignore, and has done its undos"
 _TOO_LATE = "it is too late to cancel it, because its body has ended; it only finishes its undos"
 
 
@@ -45,13 +47,13 @@ def debtors_of(stored: StoredJournal, except_ids: Sequence[str] = ()) -> list[St
 
 
 def name_undos(debtors: Iterable[StoredJournal], task_id: str) -> list[str]:
-    """Return texts such as ``"charge" (shop.refund)``, in the order in which each task would run its undos.
+    """Return texts such as ``"charge" (shop.refund)``, in the order in which a cancellation runs them: members first.
 
     The blocks of other tasks than `task_id` also have the name of their task. Repeated blocks are named once, so that
     tasks which differ only in their number of items share one warning.
     """
     names = []
-    for debtor in debtors:
+    for debtor in reversed([*debtors]):
         owner = "" if debtor.task_id == task_id else f" in {debtor.journal.task}"
         for key, note in rules.owed_undos(debtor.steps).items():
             block = key if rules.is_forgotten_block(key) else rules.name_of(key)
@@ -81,6 +83,8 @@ def why_not_revoked(journal: Journal, *, terminate: bool) -> str:
         return _GIVEN_UP
     if terminate or journal.is_over or journal.body_end is None:
         return ""
+    if journal.end == IGNORED:
+        return _IGNORED
     if journal.failure is not None and not journal.is_cancellation_due:
         return _UNDO_FAILED
     return _TOO_LATE if journal.goes_on and not journal.body_end.is_cancellation else ""

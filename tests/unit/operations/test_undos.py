@@ -9,6 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac import Celeriac, durable, group
+from celeriac.cli.output.task import suggest_action
 from celeriac.operations import FailureFilter, InvalidArgument, WaitingFilter
 from celeriac.operations.tasks.revoking import RevokeIds
 from celeriac.testing import Sandbox
@@ -338,6 +339,35 @@ def test_a_call_whose_member_was_cancelled_is_retried_from_that_call(shop, termi
 def test_no_step_is_named_for_a_member_with_a_chosen_id_that_has_given_up(shop):
     task_id = shop.start(shop.calls.s(shop.order.s("error").set(task_id="order-7")))
     assert shop.retry(task_id).skipped[task_id].endswith("cancel the task, and send one with new ids instead")
+    with pytest.raises(InvalidArgument, match="would send the id 'order-7' again"):
+        shop.retry_from(task_id, "member")
+
+
+def test_a_task_that_owes_an_undo_is_not_advised_to_be_sent_again(shop, capsys):
+    @shop.define
+    def wrapped():
+        try:
+            with durable.undo("charge", shop.refund.s("card 4242")):
+                shop.step("charge")
+                durable.call("member", shop.order.s())
+        except ConnectionError:
+            durable.sleep("pause", 1)
+            shop.step("alert")
+            raise
+
+    task_id = shop.start(wrapped.s(), "ship")
+    assert "cancel it to run its undos" in shop.retry(task_id).skipped[task_id]
+    timeline = shop.operations.timelines.read(task_id)
+    assert timeline.undos.owed == [f"{REFUND} in order", REFUND]
+
+    suggest_action(shop.operations, timeline)
+    retry_hint, cancel_hint = capsys.readouterr().err.splitlines()
+    assert "Do not send it with a new id before its undos have run" in retry_hint
+    assert (retry_hint.endswith("--from member"), cancel_hint.endswith(f"cancel {task_id}")) == (True, True)
+
+    shop.cancel(task_id)
+    assert shop.did == ["charge", "charge", "alert", "refund", "refund"]
+    assert "their own timelines" in shop.operations.timelines.read(task_id).undos.note
 
 
 def test_no_step_is_named_that_lies_before_an_undo(shop):
@@ -389,10 +419,10 @@ def test_a_failed_undo_in_the_middle_of_the_body_is_continued(shop, by):
 def test_a_forgotten_block_stays_owed(shop):
     @shop.define
     def priced():
-        card = durable.step("card", lambda: "old" if shop.broken else "new")
-        with durable.undo("charge", shop.refund.s(card)):
-            shop.step("charge")
-            shop.step("ship")
+        if durable.step("card", bool, shop.broken):
+            with durable.undo("charge", shop.refund.s("card 4242")):
+                shop.step("charge")
+                shop.step("ship")
         durable.wait_for("review")
 
     task_id = shop.start(priced.s(), "ship")
@@ -404,7 +434,7 @@ def test_a_forgotten_block_stays_owed(shop):
 
     shop.app.AsyncResult(task_id).notify("review")
     shop.settle()
-    assert (shop.state(task_id), shop.did) == ("SUCCESS", ["charge", "charge", "ship", "refund"])
+    assert (shop.state(task_id), shop.did) == ("SUCCESS", ["charge", "refund"])
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])
@@ -423,7 +453,7 @@ def test_a_forgotten_call_has_its_failed_member_cancelled_unless_it_resumes_that
     shop.broken.clear()
     warnings = shop.retry_from(task_id, "member").warnings
 
-    assert any(text.endswith(f"do not wait for: {REFUND} in order") for text in warnings) == (member_id is None)
+    assert any(text.endswith(f"before any new work: {REFUND} in order") for text in warnings) == (member_id is None)
     assert shop.state(task_id) == "SUCCESS"
     assert (shop.did.count("charge"), shop.did.count("refund")) == ((1, 0) if member_id else (2, 1))
 

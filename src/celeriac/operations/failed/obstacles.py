@@ -26,6 +26,7 @@ from celeriac._core.model.ids import is_derived
 from celeriac._core.model.states import SUCCESS
 from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal
+from celeriac._features.durable.stopping import owes_undos
 from celeriac.operations.failed.durable_tasks import readable_journals
 
 _NESTING_MAX = 10
@@ -93,7 +94,10 @@ def find_obstacle(stored: StoredJournal, depth: int = 0) -> Obstacle | None:
         return _from_step(stored, key, cause, "to do so all the same")
     if key := failure.final_key:
         cause = f"{subject} has made further calls after the error of {key!r}, so a replay would raise that error again"
-        return _from_step(stored, key, cause, "to repeat that step")
+        alternative = (
+            "cancel it to run its undos or, " if stored.journal.has_blocks and not depth and owes_undos(stored) else ""
+        )
+        return _from_step(stored, key, cause, f"{alternative}to repeat that step")
     return _obstacle_of_members(stored, depth) if depth < _NESTING_MAX else None
 
 

@@ -20,7 +20,7 @@ class DurableOperations:
 
         The warnings of its preview name the steps that will run again, and the events that must be sent again.
         `durable.key` returns the same keys as before. The undos of forgotten blocks stay owed. The failed durable
-        members of a forgotten call are cancelled if they owe undos, because nothing would resume them.
+        members of a forgotten call are cancelled if they owe undos, which run before any new work.
 
         Args:
             task_id: The task's id.

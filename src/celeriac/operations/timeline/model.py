@@ -121,6 +121,9 @@ class Undos(Struct, frozen=True, kw_only=True):
     owed: Sequence[str] = ()
     """Those of the task and of its members that have yet to succeed."""
     done: Sequence[str] = ()
+    """Its own that have succeeded."""
+    note: str = ""
+    """Where to find those of its members, if it has had to stop any."""
     dropped: Sequence[str] = ()
     """Those that it owed when it was terminated or deleted."""
     ending: str = ""

@@ -42,6 +42,7 @@ _HISTORY_IS_OFF = (
 )
 _HISTORY_HAS_EXPIRED = "The task history has {what}, so {missing} may be missing. It has expired, or was not recorded."
 _CANCELLATION_IS_DUE = "It was cancelled after it had failed, and ends when a worker takes it."
+_UNDOS_OF_MEMBERS = "the undos of the tasks that it has called are in their own timelines"
 _STEPS_HAVE_EXPIRED = "The task has succeeded, and its steps have expired (result_expires)."
 
 
@@ -302,7 +303,9 @@ def _undos_of(stored: StoredJournal | None, view: JournalView | None) -> Undos:
     done = name_done_undos(stored)
     refusal = why_not_revoked(journal, terminate=False)
     if journal.is_over or journal.revocation == "terminate":
-        return Undos(done=done, dropped=name_undos([stored], stored.task_id), cancel_refusal=refusal)
+        has_stopped_members = any(call.outcome != "value" and not call.undo_task for call in view.calls)
+        note = _UNDOS_OF_MEMBERS if done and has_stopped_members else ""
+        return Undos(done=done, note=note, dropped=name_undos([stored], stored.task_id), cancel_refusal=refusal)
 
     debtors = debtors_of(stored)
     return Undos(

@@ -167,7 +167,7 @@ function values(task) {
     [`State ${task.result?.state}`, isCustomState && task.result.text],
     ["Ending", task.undos.ending && sentence(task.undos.ending)],
     ["Undos owed", task.undos.owed.join("\n")],
-    ["Undone", task.undos.done.join("\n")],
+    ["Undone", [...task.undos.done, task.undos.note].filter(Boolean).join("\n")],
     ["Not undone", task.undos.dropped.join("\n")],
   ];
   const shown = rows.filter(([, text]) => text);
@@ -176,7 +176,11 @@ function values(task) {
 
 const quoted = (names) => names.map((name) => `“${name}”`).join(", ");
 
-function advice({ id, action: proposed, failure, durable, kept_ids: keptIds }) {
+function advice({ id, action: proposed, failure, durable, undos, kept_ids: keptIds }) {
+  if (failure.later_steps.length && undos.owed.length) {
+    const retry = failure.obstacle ? `retry from ${quoted([failure.retry_step])}, or ` : "";
+    return `The workflow has gone on after the error. Fix the cause, and ${retry}cancel it, which runs its undos, before you send it again with a new id.`;
+  }
   if (failure.later_steps.length) {
     const steps = quoted(failure.later_steps.slice(0, 3));
     const otherwise = failure.obstacle ? ` If nothing was undone, retry from ${quoted([failure.retry_step])} instead.` : "";
