@@ -14,10 +14,7 @@ class Wrapping(Task):
 
 class Awaiting(Task):
     async def __call__(self, *args, **kwargs):
-        try:
-            return await super().__call__(*args, **kwargs)
-        finally:
-            await asyncio.sleep(0.1)
+        return await super().__call__(*args, **kwargs)
 
 
 @pytest.mark.parametrize("base", [Task, Wrapping, Awaiting])
