@@ -389,23 +389,48 @@ class TestRetryFromAStep:
         getattr(orders, end)()
         assert orders.outcome == (state, "charge, ship, charge, ship" + "".join(f", refund {each}" for each in undos))
 
-    @pytest.mark.parametrize("is_before", [True, False])
     @pytest.mark.parametrize(
-        ("end", "state", "undos"), [("approve", "SUCCESS", "refund 5"), ("cancel", "REVOKED", "refund 7, refund 5")]
+        ("is_before", "work", "undos"),
+        [(True, "charge, ship", "refund 5"), (False, "charge, ship, charge", "refund 7, refund 5")],
     )
-    def test_a_forgotten_undo_stays_owed(self, orders, failed_order, is_before, end, state, undos):
+    def test_the_same_block_with_another_undo_stops_the_task(self, orders, failed_order, is_before, work, undos):
         failed_order([5, 7], is_before=is_before)
         orders.retry("quote")
-        getattr(orders, end)()
-        assert orders.outcome == (state, f"charge, ship, charge, ship, {undos}")
+        assert (orders.outcome, type(orders.value)) == (("FAILURE", work), JournalMismatch)
+        orders.retry()
+        assert (orders.outcome, type(orders.value)) == (("FAILURE", work), JournalMismatch)
 
-    def test_each_forgotten_undo_outlasts_further_retries(self, orders, failed_order):
+        orders.cancel()
+        assert orders.outcome == ("REVOKED", f"{work}, {undos}")
+
+    @pytest.mark.parametrize(
+        ("end", "state", "undos"),
+        [("approve", "SUCCESS", "-wallet, -card"), ("cancel", "REVOKED", "-invoice, -wallet, -card")],
+    )
+    def test_a_forgotten_block_that_is_not_entered_again_stays_owed(self, orders, end, state, undos):
+        choose = iter(["card", "wallet", "invoice"]).__next__
+
+        async def order():
+            way = await durable.astep("choose", choose) if orders.is_async else durable.step("choose", choose)
+            with orders.undo(way):
+                await orders.step(way)
+                await orders.step("ship")
+                await orders.wait()
+
         orders.during("ship", Declined(), times=2)
-        failed_order([5, 7, 5, 9], is_before=True)
+        orders.start(order)
+        orders.retry("choose")
+        orders.retry("choose")
+        getattr(orders, end)()
+        assert orders.outcome == (state, f"card, ship, wallet, ship, invoice, ship, {undos}")
+
+    def test_a_block_counts_once_after_several_retries(self, orders, failed_order):
+        orders.during("ship", Declined(), times=2)
+        failed_order([5] * 4, is_before=True)
         for _ in range(3):
             orders.retry("quote")
-        orders.approve()
-        assert (orders.outcome[0], sorted(orders.ledger[8:])) == ("SUCCESS", ["refund 5", "refund 7"])
+        orders.cancel()
+        assert orders.outcome == ("REVOKED", "charge, ship, " * 4 + "refund 5")
 
     @pytest.mark.parametrize("when", ["before the run", "before the step"])
     def test_a_cancellation_undoes_a_forgotten_step_that_does_not_begin_again(self, orders, when):
