@@ -123,6 +123,8 @@ class _Generator:
             f"    {'pass' if edit.kind == 'add' else steps['old']}",
             "run.visit()",
         ]
+        if self.has_undos:  # a task that waits for an undo before its next call has not passed the edited place
+            edited.insert(0, self.durable("step", repr("before the edit"), "int"))
         body = self.program.bodies["main"]
         cycle = [*body[3:-1], f"    run.waited({self.durable('sleep', repr('cycle'), UNIT_S)})"]
         position = self.chance.choice(

@@ -284,3 +284,23 @@ def test_a_dry_run_calls_no_undo(orders, release, where):
     release.add("no wait")
     orders.replay_problem()
     assert (orders.journal, len(orders.sandbox.sent), orders.ledger) == (journal, sent_count, ["charge"])
+
+
+def test_a_task_that_changed_code_has_stopped_in_a_handler_can_be_retried_after_a_rollback(orders, release):
+    async def order():
+        try:
+            with orders.undo("card"):
+                await orders.step("card")
+        except Declined:
+            await orders.step("notice" if release else "alert")
+            await orders.wait()
+
+    orders.during("card", Declined())
+    orders.start(order)
+    release.add("renamed")
+    orders.approve()
+    assert (orders.outcome, type(orders.value)) == (("FAILURE", "card, alert"), JournalMismatch)
+
+    release.clear()
+    orders.retry()
+    assert orders.outcome == ("SUCCESS", "card, alert, -card")
