@@ -116,7 +116,7 @@ def test_one_search_lists_counts_and_cancels_a_tenant_in_every_state(request, st
         assert post(client, "workflows/cancel", match=ACME) == {"count": 1}
         eventually(lambda: app.AsyncResult(*suspended).state == "REVOKED", WAIT_S)
         eventually(lambda: listed_workflows(client) == globex["suspended"], WAIT_S)
-        assert app.operations.tasks.journal(*suspended).steps[-1].name == "undo"
+        assert app.operations.tasks.journal(*suspended).steps[-1].name == "undo: reserve"
         assert post(client, "failures/retry", match=ACME) == {"count": 3}
 
         # A task that is sent after the preview is left alone.
