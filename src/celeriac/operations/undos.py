@@ -34,28 +34,28 @@ def begun_tasks(app: AppLike, task_ids: Sequence[str]) -> list[StoredJournal]:
     return []
 
 
-def debtors_of(stored: StoredJournal, except_ids: Sequence[str] = ()) -> list[StoredJournal]:
+def owing_journals_of(stored: StoredJournal, except_ids: Sequence[str] = ()) -> list[StoredJournal]:
     """Return the journals of a task and of its members that owe undos, or none while the state store is down.
 
     The members in `except_ids` are left out, with all that runs in their name.
     """
     left_out = set(except_ids)
     with suppress(BackendUnavailable):  # as in `begun_tasks`
-        debtors = journals_that_owe(stored)
-        return [each for each in debtors if left_out.isdisjoint((each.task_id, *each.journal.revoked_with))]
+        owing_journals = journals_that_owe(stored)
+        return [each for each in owing_journals if left_out.isdisjoint((each.task_id, *each.journal.revoked_with))]
     return []
 
 
-def name_undos(debtors: Iterable[StoredJournal], task_id: str) -> list[str]:
+def name_undos(owing_journals: Iterable[StoredJournal], task_id: str) -> list[str]:
     """Return texts such as ``"charge" (shop.refund)``, in the order in which a cancellation runs them: members first.
 
     The blocks of other tasks than `task_id` also have the name of their task. Repeated blocks are named once, so that
     tasks which differ only in their number of items share one warning.
     """
     names = []
-    for debtor in reversed([*debtors]):
-        owner = "" if debtor.task_id == task_id else f" in {debtor.journal.task}"
-        for key, note in rules.owed_undos(debtor.steps).items():
+    for owing in reversed([*owing_journals]):
+        owner = "" if owing.task_id == task_id else f" in {owing.journal.task}"
+        for key, note in rules.owed_undos(owing.steps).items():
             block = key if rules.is_forgotten_block(key) else rules.name_of(key)
             names.append(describe_block(block, note.undo_task) + owner)
     return [*dict.fromkeys(names)]
@@ -90,7 +90,7 @@ def why_not_revoked(journal: Journal, *, terminate: bool) -> str:
     return _TOO_LATE if journal.goes_on and not journal.body_end.is_cancellation else ""
 
 
-def effect_of_revocation(stored: StoredJournal, debtors: Sequence[StoredJournal], *, terminate: bool) -> str:
+def effect_of_revocation(stored: StoredJournal, owing_journals: Sequence[StoredJournal], *, terminate: bool) -> str:
     """Return what an operator should know before a revocation that is not refused, or an empty string."""
     journal = stored.journal
     has_failed = journal.failure is not None and not journal.is_cancellation_due
@@ -99,9 +99,9 @@ def effect_of_revocation(stored: StoredJournal, debtors: Sequence[StoredJournal]
 
     effects = ["it has failed, and can then no longer be retried"] if has_failed else []
     if terminate:
-        effects.append(warning_of_dropped_undos(stored, debtors, "a termination"))
+        effects.append(warning_of_dropped_undos(stored, owing_journals, "a termination"))
     elif names := name_undos(
-        (each for each in debtors if each is stored or _is_undone_with_caller(each)), stored.task_id
+        (each for each in owing_journals if each is stored or _is_undone_with_caller(each)), stored.task_id
     ):
         # A step that is running, or a call that has just succeeded, may be the last of its block.
         is_under_way = journal.is_running or bool(rules.called_task_ids(journal))
@@ -110,22 +110,22 @@ def effect_of_revocation(stored: StoredJournal, debtors: Sequence[StoredJournal]
     return "; ".join(filter(None, effects))
 
 
-def _is_undone_with_caller(debtor: StoredJournal) -> bool:
+def _is_undone_with_caller(owing: StoredJournal) -> bool:
     """Return False for a member that waits for an operator's retry, and for an undo, which no cancellation reaches."""
-    caller = debtor.journal.caller
+    caller = owing.journal.caller
     is_undo = caller is not None and rules.undone_block(caller.key) is not None
-    return not debtor.journal.has_failed_undo and not is_undo
+    return not owing.journal.has_failed_undo and not is_undo
 
 
-def warning_of_dropped_undos(stored: StoredJournal, debtors: Sequence[StoredJournal], action: str) -> str:
+def warning_of_dropped_undos(stored: StoredJournal, owing_journals: Sequence[StoredJournal], action: str) -> str:
     """Return a warning that names the undos which an action does not run, or an empty string if none is owed.
 
     Args:
         stored: The journal of the task.
-        debtors: Those of its `debtors_of` that the action does not cancel.
+        owing_journals: Those of its `owing_journals_of` that the action does not cancel.
         action: Such as ``a deletion``.
     """
-    names = name_undos(debtors, stored.task_id)
+    names = name_undos(owing_journals, stored.task_id)
     if not names:
         return ""
 

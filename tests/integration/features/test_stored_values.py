@@ -344,6 +344,23 @@ def test_a_program_without_a_key_is_told_so_and_spoils_nothing(open_bank, kind, 
         assert bank.seen == {(way, "ann", "ann") for way in WAYS}
 
 
+def test_a_program_without_a_key_does_not_announce_the_undos_of_a_failed_task(open_bank):
+    with open_bank("signed", []) as bank:
+        release = bank.app.task(name="release", shared=False)(lambda: None)
+
+        @bank.app.task(durable=True, shared=False)
+        def order():
+            with durable.undo("reserve", release.s()):
+                raise KeyError
+
+        order.apply_async(task_id="order")
+        bank.sandbox.drain()
+        with without_keys(bank.app):
+            report = bank.app.operations.workflows.cancelling("order").run()
+        assert (report.count, report.warnings) == (0, {})
+        assert "no key" in report.skipped["order"]
+
+
 @pytest.mark.parametrize("kind", ["signed messages", "encrypted"])
 def test_a_program_without_a_key_can_retry_and_revoke_a_durable_task_but_not_approve_it_early(open_bank, kind):
     done = []

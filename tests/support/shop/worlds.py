@@ -79,6 +79,8 @@ class World(ABC):
 
         self.killed_names: set[str] = set()
         """The jobs at which a kill has aimed, once it has come."""
+        terminations = (event for event in plan.events if event.action == "terminate")
+        self.names_to_terminate = {job.name for event in terminations for job in (event.job, *event.other_jobs)}
 
         self._agenda = list(plan.events)
         self._began_at_s = 0.0
@@ -546,8 +548,9 @@ class SandboxWorld(World):
         self.recorder.note("kill", subject=event.moment, processes=(self.running_count,))
         self._act_after_kill(event)
 
-        # A step that is refused is not recorded, so a crash at its record would hit another task.
-        if event.moment == "during" or (is_step and self._may_be_refused(job)):
+        # A step that is refused or terminated is not recorded, so a crash at its record would hit another task.
+        may_lack_record = is_step and (self._may_be_refused(job) or job.name in self.names_to_terminate)
+        if event.moment == "during" or may_lack_record:
             self.sandbox.kill()
         else:
             task = current_task.name if current_task else part_task_of(job)

@@ -10,6 +10,7 @@ import pytest
 
 from celeriac import Celeriac, durable, group
 from celeriac.cli.output.task import suggest_action
+from celeriac.exceptions import Ignore
 from celeriac.operations import FailureFilter, InvalidArgument, WaitingFilter
 from celeriac.operations.tasks.revoking import RevokeIds
 from celeriac.testing import Sandbox
@@ -266,6 +267,18 @@ def test_a_cancellation_is_too_late_for_a_task_that_has_returned(shop):
     shop.operations.queues.resume_task("refund")
     shop.settle()
     assert (shop.state(task_id), shop.did[-1]) == ("SUCCESS", "refund")
+
+
+def test_a_cancellation_is_refused_after_ignore_and_its_undos(shop):
+    @shop.define
+    def ignored():
+        with durable.undo("charge", shop.refund.s("card 4242")):
+            shop.step("charge")
+            raise Ignore
+
+    task_id = shop.start(ignored.s())
+    assert "Ignore" in shop.run(RevokeIds(shop.operations.tasks, task_id, terminate=False)).skipped[task_id]
+    assert shop.did == ["charge", "refund"]
 
 
 def test_a_task_that_has_given_up_with_an_error_stays_failed_until_it_is_deleted(shop):

@@ -26,7 +26,13 @@ from celeriac.operations.timeline.causes import CauseFinder
 from celeriac.operations.timeline.members import CallMembers, MemberReader, MemberTask
 from celeriac.operations.timeline.model import Action, Failure, Timeline, TimelineRow, Undos
 from celeriac.operations.timeline.retries import RetryFinder
-from celeriac.operations.undos import debtors_of, effect_of_revocation, name_done_undos, name_undos, why_not_revoked
+from celeriac.operations.undos import (
+    effect_of_revocation,
+    name_done_undos,
+    name_undos,
+    owing_journals_of,
+    why_not_revoked,
+)
 from celeriac.operations.workflows.canvases import Canvases
 from celeriac.operations.workflows.graph import FailedStep
 
@@ -307,14 +313,14 @@ def _undos_of(stored: StoredJournal | None, view: JournalView | None) -> Undos:
         note = _UNDOS_OF_MEMBERS if done and has_stopped_members else ""
         return Undos(done=done, note=note, dropped=name_undos([stored], stored.task_id), cancel_refusal=refusal)
 
-    debtors = debtors_of(stored)
+    owing_journals = owing_journals_of(stored)
     return Undos(
-        owed=name_undos(debtors, stored.task_id),
+        owed=name_undos(owing_journals, stored.task_id),
         done=done,
         ending=view.ending if journal.goes_on or journal.failure is not None else "",
         cancel_refusal=refusal,
-        cancel_effect="" if refusal else effect_of_revocation(stored, debtors, terminate=False),
-        terminate_effect=effect_of_revocation(stored, debtors, terminate=True),
+        cancel_effect="" if refusal else effect_of_revocation(stored, owing_journals, terminate=False),
+        terminate_effect=effect_of_revocation(stored, owing_journals, terminate=True),
     )
 
 
