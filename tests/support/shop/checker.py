@@ -16,6 +16,8 @@ from support.shop.features import CALLER_KINDS, VALUES, is_debounced, is_durable
 from support.shop.history import FINAL_STATES, History, Operation
 
 _REPORTED_MAX = 3
+_ROUNDING_S = 1e-6
+"""In the sandbox, work can begin exactly at a deadline, and a sum of floats is not exact."""
 
 
 class Breach(NamedTuple):
@@ -198,8 +200,12 @@ class _JobChecker:
         return self._job.shape == "unordered steps" and has_stopped
 
     def _is_terminated(self) -> bool:
-        """Deleting the message of a durable task terminates it. That concerns a called one only if it has called others."""
-        has_plain_members = self._job.kind in CALLER_KINDS and self._job.shape != "calls"
+        """Deleting the message of a durable task terminates it. That concerns a called one only if it has called others.
+
+        Its undos are among those.
+        """
+        has_member_undone = any(map(self._is_undo_of_member, self._undos))
+        has_plain_members = self._job.kind in CALLER_KINDS and self._job.shape != "calls" and not has_member_undone
         own_tasks = {""} if has_plain_members else {"", part_task_of(self._job)}
         is_deleted = any(deletion.subject in own_tasks for deletion in self._of("delete"))
         return bool(self._of("terminate")) or (self._is_durable and is_deleted)
@@ -610,7 +616,7 @@ class _JobChecker:
         for undo in self._undos[:1]:
             causes = ["cancel", "terminate", "delete", "catch"]
             may_have_timed_out = self._is_undo_of_member(undo) and any(
-                wait.began_at_s + self._job.timeout_s <= undo.began_at_s for wait in self._of("wait")
+                wait.began_at_s + self._job.timeout_s <= undo.began_at_s + _ROUNDING_S for wait in self._of("wait")
             )
             if not (may_have_timed_out or self._history.has_begun(self._name, *causes, before=undo.began)):
                 yield self._breach(promise, f"begins its {undo.subject} without a cancellation or a handled error")
