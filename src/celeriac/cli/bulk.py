@@ -21,7 +21,7 @@ from celeriac.cli.command import json_option
 from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError
 from celeriac.cli.output import as_data
-from celeriac.cli.output.text import counted
+from celeriac.cli.output.text import counted, one_line
 from celeriac.cli.typed_options import pass_group, stacked
 from celeriac.operations import BulkAction, BulkReport
 
@@ -29,7 +29,7 @@ F = TypeVar("F", bound=Struct)
 
 PROGRESS_S = 1.0
 """The time between two lines of progress."""
-_SKIPPED_SHOWN_MAX = 20
+_IDS_SHOWN_MAX = 20
 
 
 class BulkWords(Struct, frozen=True):
@@ -108,6 +108,9 @@ def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_co
         CommandError: There is no terminal to ask, the action was interrupted, or an id was skipped.
     """
     report = preview = action.preview()
+    if not bulk.wants_json:
+        _list_ids("Selected:", preview.subjects, is_result=bulk.dry_run)
+    _list_ids("Left out:", preview.left_out, is_result=False)
     _warn(preview.warnings)
 
     if preview.count and not bulk.dry_run:
@@ -124,11 +127,8 @@ def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_co
 
     if bulk.wants_json:
         counts = {"dry_run": bulk.dry_run, "selected": preview.count, "count": report.count}
-        click.echo(
-            as_data.dump(
-                {**counts, "workflow_count": report.workflow_count, "warnings": warnings, "skipped": report.skipped}
-            )
-        )
+        ids = {"skipped": report.skipped, "subjects": report.subjects, "left_out": report.left_out}
+        click.echo(as_data.dump({**counts, "workflow_count": report.workflow_count, "warnings": warnings, **ids}))
     else:
         done = f"Would {words.verb.lower()}" if bulk.dry_run else words.done
         click.echo(f"{done} {_count_of(report, words)}.")
@@ -136,7 +136,7 @@ def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_co
     if report.count < preview.count and not (report.skipped or late_warnings):
         click.echo(f"The other {preview.count - report.count:,} were no longer there.", err=True)
     if report.skipped:
-        lines = [f"{task_id}: {why}" for task_id, why in islice(report.skipped.items(), _SKIPPED_SHOWN_MAX)]
+        lines = [f"{task_id}: {why}" for task_id, why in islice(report.skipped.items(), _IDS_SHOWN_MAX)]
         hint = "--json lists them all." if len(report.skipped) > len(lines) else ""
         raise CommandError(f"Skipped {counted(len(report.skipped), 'id')}.", hint, EXIT_FAILED, "\n".join(lines))
     return 0
@@ -151,6 +151,17 @@ def _count_of(report: BulkReport, words: BulkWords) -> str:
     if other_count or not parts:
         parts.append(counted(other_count, words.noun))
     return " and ".join(parts)
+
+
+def _list_ids(heading: str, texts_by_id: Mapping[str, str], *, is_result: bool) -> None:
+    """Print the first ids with their texts. What is not the result of the command goes to standard error."""
+    if not texts_by_id:
+        return
+
+    lines = [one_line(f"{task_id}  {text}") for task_id, text in islice(texts_by_id.items(), _IDS_SHOWN_MAX)]
+    if len(texts_by_id) > len(lines):
+        lines.append(f"and {len(texts_by_id) - len(lines):,} more; --json lists them all")
+    click.echo("\n  ".join([heading, *lines]), err=not is_result)
 
 
 def _warn(warnings: Mapping[str, int]) -> None:

@@ -176,7 +176,7 @@ def test_a_row_has_the_wait_or_the_error_of_its_workflow(app):
     assert errors == {
         "stuck": ("work(what='retry', key='page-2')", "ConnectionError: 429"),
         "broken": ("work(what='fail', key='page-3')", "ValueError: unreadable"),
-        "steps": ("work", "ValueError: unreadable"),
+        "steps": ("work(what='fail', key='acme')", "ValueError: unreadable"),
     }
 
 
@@ -340,9 +340,13 @@ def test_a_filter_that_matches_only_a_member_lists_its_workflow_and_changes_noth
     (row,) = workflows.list(WorkflowFilter(search="key=wanted", awaits="approval")).workflows
     assert (row.id, "key='wanted'" in row.waits_for, row.is_found_by_member) == (caller.id, True, True)
 
-    for awaits in (None, "approval"):
+    for awaits, found in ((None, members), ("approval", caller)):
         report = workflows.cancelling(WorkflowFilter(search="key=wanted", awaits=awaits)).run()
-        assert (report.count, any("only one member matches" in each for each in report.warnings)) == (0, True)
+        assert (report.count, [*report.left_out]) == (0, [found.id])
+        assert "key='wanted') matches" in report.left_out[found.id]
+
+    report = workflows.retrying(WorkflowFilter(search="key=wanted")).run()
+    assert (report.count, [*report.left_out]) == (0, [members.id])
 
 
 def test_a_row_has_the_error_that_a_member_of_a_called_task_retries(app, sandbox, work, outer):

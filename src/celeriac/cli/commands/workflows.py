@@ -144,10 +144,11 @@ def _show_rows(invocation: Invocation, listed: Sequence[WorkflowSummary]) -> Non
 
     for each in listed:
         state = state_word(each.state)
-        remarks = (_wait_of(each, now), _error_of(each), *_undos_of(each))
+        found_by = each.found_by and f"found by {one_line(each.found_by, _ARGUMENTS_CHARS_MAX)}"
+        remarks = (_wait_of(each, now), _error_of(each), *_undos_of(each), found_by)
         rows.add_row(
             Text(one_line(each.id), no_wrap=True),
-            Text(_title_of(each)),
+            Text(_title_of(each.name, each.arguments)),
             f"{state}, {state_word(REVOKED)}" if each.is_cancelled else state,
             _progress_of(each),
             "-" if each.started_at is None else f"{format_duration(now - each.started_at)} ago",
@@ -156,16 +157,9 @@ def _show_rows(invocation: Invocation, listed: Sequence[WorkflowSummary]) -> Non
     display.console.print(rows)
 
 
-def _title_of(workflow: WorkflowSummary) -> str:
-    """Return ``shop.fulfil(order=7)`` for a durable task, and ``shop.reserve → shop.ship with order=7`` for a canvas."""
-    name = one_line(workflow.name)
-    if workflow.arguments is None:
-        return name
-
-    arguments = one_line(workflow.arguments, _ARGUMENTS_CHARS_MAX)
-    if workflow.kind == "durable":
-        return f"{name}({arguments})"
-    return f"{name} with {arguments}" if arguments else name
+def _title_of(name: str, arguments: str | None) -> str:
+    """Return a text such as ``shop.fulfil(order=7)``."""
+    return one_line(name) if arguments is None else f"{one_line(name)}({one_line(arguments, _ARGUMENTS_CHARS_MAX)})"
 
 
 def _progress_of(workflow: WorkflowSummary) -> str:
@@ -247,7 +241,10 @@ def _show_graph(invocation: Invocation, graph: WorkflowGraph) -> None:
     from celeriac.cli.output.tables import make_display, table
 
     title = f"{'Group of ' if graph.is_group else ''}{graph.name or 'Unknown name'}"
-    click.echo(f"{title}: a workflow of {counted(graph.total, 'task')}{'' if graph.is_complete else ', not all shown'}")
+    if graph.canvas_name:
+        title = _title_of(graph.canvas_name, graph.canvas_arguments)
+    size = counted(graph.size, "task") if graph.is_size_exact else f"at least {counted(graph.size, 'task')}"
+    click.echo(f"{title}: a workflow of {size}{'' if graph.is_complete else ', not all shown'}")
 
     rows = table(("step", True), ("id", False), ("task", False), ("state", False))
     failed = {step.id for step in graph.failed}

@@ -6,11 +6,11 @@ import { h, update } from "./dom.js";
 import { count, number, relative, sentence } from "./format.js";
 import { action, progressBar, toast } from "./widgets.js";
 
-const SKIPPED_SHOWN_MAX = 5;
+const IDS_SHOWN_MAX = 5;
 
 /** Request pages from `cursor` until the last one, or until `onPage` returns false. Return their sum. */
 async function requestPages({ path, body }, cursor, isDryRun, onPage) {
-  const total = { count: 0, workflowCount: 0, warnings: {}, skipped: {} };
+  const total = { count: 0, workflowCount: 0, warnings: {}, skipped: {}, subjects: {}, leftOut: {} };
   do {
     const answer = await post(path, { ...body, page: { cursor, dry_run: isDryRun } });
     total.start ??= answer.start;
@@ -18,6 +18,8 @@ async function requestPages({ path, body }, cursor, isDryRun, onPage) {
     total.workflowCount += answer.workflow_count;
     for (const [text, tasks] of Object.entries(answer.warnings)) total.warnings[text] = (total.warnings[text] ?? 0) + tasks;
     Object.assign(total.skipped, answer.skipped);
+    Object.assign(total.subjects, answer.subjects);
+    Object.assign(total.leftOut, answer.left_out);
     total.cursor = cursor = answer.cursor;
   } while (onPage(total) && cursor);
   return total;
@@ -37,7 +39,17 @@ export const unreadableNotice = (rows, noun = "task") =>
 const warningLine = ([text, tasks]) => h("p.warning", h("b", `${count(tasks, "task")}: `), text);
 
 const skippedLines = ({ skipped }) =>
-  Object.entries(skipped).slice(0, SKIPPED_SHOWN_MAX).map(([id, why]) => h("p", h("span.mono", id), `: ${sentence(why)}`));
+  Object.entries(skipped).slice(0, IDS_SHOWN_MAX).map(([id, why]) => h("p", h("span.mono", id), `: ${sentence(why)}`));
+
+/** The lines for the first entries of an object, and one that counts the others. */
+function firstLines(entries, toLine) {
+  const all = Object.entries(entries);
+  const lines = all.slice(0, IDS_SHOWN_MAX).map(toLine);
+  return all.length > lines.length ? [...lines, h("p.faint", `and ${number(all.length - lines.length)} more`)] : lines;
+}
+
+const subjectLines = ({ subjects }) => firstLines(subjects, ([id, text]) => h("p.mono", { title: id }, text));
+const leftOutLines = ({ leftOut }) => firstLines(leftOut, ([id, why]) => h("p.warning", h("b", "Left out: "), h("span.mono", id), `. ${sentence(why)}`));
 
 /** Ask for the `field` of an action, a label and an element with a name. Return its value by that name, or null. */
 function ask({ verb, field }) {
@@ -76,14 +88,14 @@ async function run(options) {
     if (!dialog.open) return;
     const warnings = Object.entries(preview.warnings).map(warningLine);
     if (!preview.count) {
-      show(`There is nothing to ${verb.toLowerCase()}`, [warnings, skippedLines(preview)], "Back");
+      show(`There is nothing to ${verb.toLowerCase()}`, [warnings, skippedLines(preview), leftOutLines(preview)], "Back");
       return await closed;
     }
     const what = counted(preview, noun);
     if (!(isHarmless && body.ids && preview.count === 1 && !skippedLines(preview).length && !warnings.length)) {
       const accepted = new Promise((onclick) => {
         const button = h("button.filled", { onclick, class: !isHarmless && "danger" }, `${verb} ${what}`);
-        show(`${verb} ${what}?`, [scope, h("p", consequence), warnings, skippedLines(preview)], "Back", button);
+        show(`${verb} ${what}?`, [scope, subjectLines(preview), h("p", consequence), warnings, skippedLines(preview), leftOutLines(preview)], "Back", button);
       });
       if (!(await Promise.race([accepted, closed]))) return;
     }

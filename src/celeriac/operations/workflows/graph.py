@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK, UNLISTED_TASKS
 from celeriac._core.model.message import CountLimits, DeadLetter, Head, Message, PeekedMessage
-from celeriac._core.model.states import FAILURE, IGNORED, PENDING, PROPAGATE_STATES, SUCCESS
+from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, SUCCESS
 from celeriac._core.monitoring.history import TaskRun, WorkflowStep
 from celeriac._core.monitoring.history.workflows import STEPS_MAX, is_failure
 from celeriac._features.durable.journals.messages import without_spent_timers
@@ -98,6 +98,13 @@ class WorkflowGraph(Struct, frozen=True):
     """Up to 100 failed steps, oldest first."""
     has_history: bool = True
     """Whether any run is recorded. If not, the tasks that have succeeded are missing or have no name."""
+    size: int = 0
+    """The number of tasks in the canvas. It is the one that the history has, or else `total`."""
+    is_size_exact: bool = True
+    """If not, the canvas has at least `size` tasks, because only a part of a long queue was read."""
+    canvas_name: str = ""
+    """The name of the whole canvas, as in `WorkflowSummary`. Empty without the history."""
+    canvas_arguments: str | None = None
 
 
 class _Task(Struct):
@@ -156,7 +163,8 @@ def build_graph(
         uncommitted: Those of them that have failed although their messages are still claimed.
         fold: Whether many siblings become one node.
     """
-    tasks = _Collector(connections).collect(task_id, seeds)
+    collector = _Collector(connections)
+    tasks = collector.collect(task_id, seeds)
     _remove_internal(tasks, task_id)
     for step in uncommitted:
         if step.id in tasks and tasks[step.id].failure is None:
@@ -176,9 +184,7 @@ def build_graph(
     tasks = {task.id: task for task in nearest[:_TASKS_MAX]}
 
     _resolve_edges(tasks)
-    # Results are read for the tasks without a state, and for those whose last run is IGNORED. Such a run may have
-    # replaced its task, which can then get its result without a further run.
-    _read_stored_states(connections, [task for task in tasks.values() if task.state in {"", IGNORED}])
+    _read_stored_states(connections, [task for task in tasks.values() if not task.state])
     _read_durable_states(connections, [task for task in tasks.values() if task.state not in FINAL_STATES])
 
     folded = _fold_siblings(tasks, task_id) if fold else [*tasks.values()]
@@ -193,6 +199,8 @@ def build_graph(
         is_group=is_group,
         failed=sorted(failed, key=lambda step: step.failed_at)[:STEPS_MAX],
         has_history=connections.has_history(),
+        size=total,
+        is_size_exact=not collector.is_cut_off,
     )
 
 
@@ -210,10 +218,7 @@ def _remove_internal(tasks: dict[str, _Task], kept_id: str) -> None:
 
 def _read_stored_states(connections: Connections, tasks: Sequence[_Task]) -> None:
     for task, record in zip(tasks, connections.records([task.id for task in tasks]), strict=True):
-        if not task.state:
-            task.state = PENDING if record is None else record.state
-        elif record is not None and record.state == SUCCESS:
-            task.state = SUCCESS
+        task.state = PENDING if record is None else record.state
 
 
 def _read_durable_states(connections: Connections, tasks: Sequence[_Task]) -> None:
@@ -255,6 +260,8 @@ class _Collector:
         self._tasks: dict[str, _Task] = {}
         self._keys: set[str] = set()
         """The task ids, root ids and group ids whose tasks belong to the workflow."""
+        self.is_cut_off = False
+        """Whether the workflow may have tasks beyond those that were read."""
 
     def collect(self, task_id: str, seeds: Iterable[str]) -> dict[str, _Task]:
         """Return the tasks of the workflow of a task or a group, by id.
@@ -270,6 +277,7 @@ class _Collector:
             self._keys.update(self._earlier_steps(task_id, messages))
         messages += map(_found_letter, letters.values())
         self._follow_keys(messages)
+        self.is_cut_off |= len(self._tasks) > _TASKS_MAX
         self._set_live_states(messages)
         self._find_letters(letters)
         return self._tasks
@@ -294,7 +302,7 @@ class _Collector:
         if run.ended_at < task.ended_at:  # a later round of the search may find only an earlier run
             return
         task.ended_at = run.ended_at
-        task.state = run.state
+        task.state = "" if run.is_replaced else run.state  # it ends with its replacement
         task.runtime_s = run.runtime_s
         task.failure = _run_step(run) if is_failure(run.state, run.outcome) else None
 
@@ -352,9 +360,12 @@ class _Collector:
             if has_messages and self._connections.broker().facts.admin_sees_all:
                 for state in ("delayed", "ready", "claimed"):
                     views = admin.peek(depth.queue, _MESSAGES_MAX, state)
+                    self.is_cut_off |= len(views) >= _MESSAGES_MAX
                     yield from _found_queued(self._connections, [*without_spent_timers(self._connections.app, views)])
             if depth.dead or depth.parked:
-                yield from map(_found_letter, admin.dead(depth.queue, _MESSAGES_MAX))
+                letters = admin.dead(depth.queue, _MESSAGES_MAX)
+                self.is_cut_off |= len(letters) >= _MESSAGES_MAX
+                yield from map(_found_letter, letters)
 
     def _earlier_steps(self, task_id: str, messages: Sequence[_FoundMessage]) -> list[str]:
         """Return the id of a message that names the task as a later step, if there is one."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import get_args
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._core.model.errors import InvalidArgument
@@ -16,7 +17,8 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.messages import describe_message
 from celeriac.operations.state_words import DEAD, PARKED, RUNNING
 from celeriac.operations.waiting.selection import CallMatcher
-from celeriac.operations.workflows.model import WorkflowFilter, WorkflowSummary, WorkflowTab
+from celeriac.operations.workflows.identity import CanvasIdentity
+from celeriac.operations.workflows.model import Candidate, WorkflowFilter, WorkflowSummary, WorkflowTab
 
 _STATES: dict[WorkflowTab | None, frozenset[str]] = {
     None: frozenset({FAILURE, DEAD, RUNNING, PARKED, SUSPENDED}),
@@ -25,6 +27,17 @@ _STATES: dict[WorkflowTab | None, frozenset[str]] = {
     "suspended": frozenset({SUSPENDED}),
     "succeeded": frozenset({SUCCESS}),
 }
+
+
+class ShownStep(Struct, frozen=True):
+    """What finds a canvas without selecting it: its failed or its latest task."""
+
+    call: Message | ShownCall | None
+    """None if it is not known."""
+    tasks: Collection[str]
+    """The names of the failed tasks and of the last one."""
+    is_member: bool
+    """Whether the task is a member of a group."""
 
 
 class WorkflowQuery:
@@ -59,14 +72,45 @@ class WorkflowQuery:
         has_task = self.wanted.task is None or self.wanted.task in tasks
         return has_task and workflow.state in self.states
 
-    def compare_with_member(
-        self, workflow: WorkflowSummary, tasks: Collection[str], call: Message | ShownCall | None, *, is_member: bool
-    ) -> tuple[WorkflowSummary, Match]:
-        """Like `compare`, for the call of a task in a canvas. If that is a member of a group, also mark the row."""
-        match = self.compare(workflow, tasks, call)
-        if is_member and match is Match.YES and self.compare(workflow, tasks, None) is not Match.YES:
-            workflow = replace(workflow, is_found_by_member=True)
-        return workflow, match
+    def compare_canvas(
+        self, candidate: Candidate, row: WorkflowSummary, identity: CanvasIdentity, step: ShownStep
+    ) -> Candidate:
+        """Return the candidate of a canvas, whose row gets its name and its arguments from `identity`.
+
+        Only those and its id select it. `step` and the error can still find it, and the row then says so.
+        """
+        row = replace(row, name=identity.name)
+        # An error may quote the arguments of its task.
+        own_match = self.compare(replace(row, error=None), identity.tasks, identity.first_call)
+        if own_match is Match.UNKNOWN and identity.first_call is None:
+            own_match = Match.NO
+
+        match = own_match
+        if own_match is not Match.YES:
+            tasks = [*identity.tasks, *step.tasks]
+            step_match = self.compare(row, tasks, step.call)
+            if step_match is Match.YES:
+                row = self._found_by_step(row, tasks, step)
+            if step_match is Match.YES or (step_match is Match.UNKNOWN and step.call is not None):
+                match = step_match
+
+        if match is Match.YES:
+            row = replace(row, arguments=self.arguments_of(identity.first_call))
+        asks_for_arguments = bool(self._calls.words.values) and self.selects(row, [*identity.tasks, *step.tasks])
+        may_match_at_start = asks_for_arguments and not identity.is_start_known
+        return replace(candidate, workflow=row, match=match, may_match_at_start=may_match_at_start)
+
+    def _found_by_step(self, row: WorkflowSummary, tasks: Collection[str], step: ShownStep) -> WorkflowSummary:
+        needs_arguments = self.compare(row, tasks, None) is not Match.YES
+        if step.call is not None and (needs_arguments or self._calls):
+            found_by = self.describe_call(step.call)
+        else:
+            found_by = self.wanted.task or "a failed task"
+        return replace(row, found_by=found_by, is_found_by_member=step.is_member and needs_arguments)
+
+    def describe_call(self, call: Message | ShownCall) -> str:
+        """Return a text such as ``shop.mail(tenant='acme')``."""
+        return f"{call.task}({self.arguments_of(call)})"
 
     def compare(self, workflow: WorkflowSummary, tasks: Collection[str], call: Message | ShownCall | None) -> Match:
         """Return whether a workflow has the wanted state, name and words.

@@ -20,7 +20,7 @@ class WorkflowFilter(Struct, frozen=True, kw_only=True):
 
     state: WorkflowTab | None = None
     task: str | None = None
-    """The registered name of a durable task, or of the first, the last or a failed task of a canvas."""
+    """The registered name of a durable task, or of a task in the name of a canvas. Its last or a failed task finds it too."""
     awaits: str | None = None
     """The name of an event or of a step for which it waits, or for which a durable task that it has called waits."""
     search: str | None = None
@@ -46,9 +46,13 @@ class WorkflowSummary(Struct, frozen=True, kw_only=True):
     """The id that sending it returned or, if that is not known, the id of one of its tasks."""
     kind: Literal["durable", "canvas"]
     name: str
-    """That of a durable task. A canvas has the names of a first and its last task, as in ``shop.reserve → shop.ship``."""
+    """That of a durable task, or of the one call that has begun a canvas.
+
+    Any other canvas is named by its shape, as in ``group of shop.measure → shop.invoice``. If its start is not known, the
+    name is like ``… → shop.ship``.
+    """
     arguments: str | None = None
-    """Such as ``order=7``, or None if they are not known. For a canvas, those of its failed or its latest task."""
+    """Those of that call, such as ``order=7``. None if they are not known, or if the canvas began with a group."""
     state: str
     """RUNNING, SUSPENDED, PARKED, FAILURE, DEAD or SUCCESS, as in `TaskDetails`."""
     started_at: float | None = None
@@ -74,10 +78,20 @@ class WorkflowSummary(Struct, frozen=True, kw_only=True):
     """Whether a durable task has failed with the error that it gave to `durable.cancel`. It can only be deleted."""
     can_cancel: bool = True
     """False for a durable task that has given up, has failed in an undo, or only finishes its undos after a return."""
+    found_by: str = ""
+    """Another task of it, such as ``shop.mail(tenant='acme')``, if the filter has not matched its own name and arguments.
+
+    A cancellation by that filter leaves it out.
+    """
     is_found_by_member: bool = False
-    """Whether the search has matched only the arguments of one of its members. An action on a filter then leaves it out."""
+    """Whether that task is a member of a group or of a call. A retry by that filter then leaves it out too."""
     can_retry: bool = False
     """Whether a failure of it is kept, and it has not given up."""
+
+    @property
+    def title(self) -> str:
+        """Its name with its arguments, such as ``shop.fulfil(order=7)``."""
+        return self.name if self.arguments is None else f"{self.name}({self.arguments})"
 
 
 class WorkflowPage(Struct, frozen=True, kw_only=True):
@@ -91,6 +105,8 @@ class WorkflowPage(Struct, frozen=True, kw_only=True):
     """Whether the search has left a part of the list after reading as much as one page may. `cursor` goes on there."""
     unreadable: int = 0
     """How many more workflows may match, although the search cannot tell."""
+    unknown_ids: Sequence[str] = ()
+    """The canvases that may have the wanted arguments, because the call that has begun them is not known."""
     notes: Sequence[str] = ()
     """Sentences that say what the list cannot show, and how to turn that on."""
 
@@ -107,3 +123,5 @@ class Candidate(Struct, frozen=True):
     match: Match = Match.NO
     journal: Journal | None = None
     """That of an open durable task."""
+    may_match_at_start: bool = False
+    """Whether it belongs into `WorkflowPage.unknown_ids`, unless it matches."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import permutations
 
-from celeriac._core.monitoring.history.workflows import StepEvent, WorkflowPosition, WorkflowRecord
+from celeriac._core.monitoring.history.workflows import FirstTask, StepEvent, WorkflowPosition, WorkflowRecord
 
 
 def test_a_retried_step_counts_once_if_a_reader_sees_its_result_before_the_worker_has_recorded_it():
@@ -16,8 +16,28 @@ def test_a_retried_step_counts_once_if_a_reader_sees_its_result_before_the_worke
     ]
 
     for order in permutations(events):
-        record = WorkflowRecord(started_at=1.0, updated_at=1.0, first_name="shop.pay", last_id="pay")
+        record = WorkflowRecord(started_at=1.0, updated_at=1.0, last_id="pay")
         for event in order:
             record.add(event)
 
         assert (record.state, record.succeeded, record.total) == ("open", 1, 2)
+
+
+def test_the_first_call_is_known_by_its_position_and_a_replaced_task_has_not_ended():
+    first = FirstTask(is_alone=True, chain_length=0, at=9.0, end_id="job", name="launch", task="launch", args="(7,)")
+    single = WorkflowPosition("job", "launch", "single", total=1, start="call")
+    member = WorkflowPosition("job", "finish", is_replacement=True)
+    events = [
+        # The clock of this worker is ahead.
+        StepEvent(9.0, "job", "launch", "IGNORED", single, first=first, is_replaced=True, added_count=2),
+        StepEvent(2.0, "mail-1", "mail", "SUCCESS", member),
+        StepEvent(3.0, "mail-2", "mail", "SUCCESS", member),
+    ]
+
+    for order in permutations(events):
+        record = WorkflowRecord(started_at=1.0, updated_at=1.0, last_id="job")
+        for event in order:
+            record.add(event)
+
+        assert (record.has_first_call, record.first, record.end_name) == (True, first, "launch")
+        assert (record.state, record.succeeded, record.total) == ("open", 2, 3)

@@ -18,6 +18,8 @@ single message:
 | It cannot be decoded, has a derived id, and its run has sent no such task. | Unknown | ``last`` |
 | Any other, and one whose workflow a durable task has sent with `durable.call` | It has no position. | |
 
+A task is the *start* of its workflow if it has the first derived id or, with an id that the sender has chosen, no parent.
+
 The body of a chord carries the group id of its header, as the members do, and no message has the size of a group. The
 order of derived ids (`celeriac._core.model.workflows.derived_ids`) settles both. In ``chord([a, b], c)``, the tasks ``a``
 and ``b`` have the positions 0 and 1 in their block, the group has 2, and ``c`` has 3. So a task is a member if its id
@@ -28,13 +30,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from msgspec.structs import replace
 
 from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.marks.durable import NOTIFY_TASK, Caller, caller_of
+from celeriac._core.model.marks.internal_tasks import UNLISTED_TASKS
 from celeriac._core.model.message import Head, Message
 from celeriac._core.model.workflows.canvas import Chain, Chord, Expression, Group, Leaf, is_empty, parts_of
 from celeriac._core.model.workflows.derived_ids import SEED_PROPERTY, block_of, in_same_block, is_derived, position_of
@@ -150,13 +153,57 @@ def workflow_position_of(
     if request is not None:
         with suppress(DecodeError, TypeError, LookupError):  # its signatures are malformed
             position = _position_in(request)
-            seed = _seed_in(request.properties)
-            return replace(position, seed=seed) if position is not None and seed else position
+            if position is None:
+                return None
+            return _completed(position, request)
     if not is_derived(head.id):
         return None
     # The message is unreadable, so the end is unknown. The task is the last unless it has sent one of the same block.
     has_next = any(in_same_block(each.id, head.id) for each in sent if each.task != NOTIFY_TASK)
     return WorkflowPosition("", role="step" if has_next else "last", group_ids=(head.group,) if head.group else ())
+
+
+def _completed(position: WorkflowPosition, request: RequestFields) -> WorkflowPosition:
+    """Add to a position what does not depend on the end of the workflow."""
+    start = _start_of(request)
+    # The size of the workflow is known sooner if its first task names the groups that its own later steps are in.
+    later_group_ids = _later_group_ids(request) if start else ()
+    return replace(
+        position,
+        group_ids=(*position.group_ids, *later_group_ids),
+        seed=_seed_in(request.properties) or position.seed,
+        start=start,
+        is_replacement=bool(request.replaced_task_nesting),
+    )
+
+
+def position_of_single(request: RequestFields) -> WorkflowPosition | None:
+    """Return the position of a task that has replaced itself, and to which `workflow_position_of` gives none.
+
+    The replacement gets its id, so if that is a workflow, this call has begun it. A task that a durable task has called
+    still has no position.
+    """
+    if request.chain is not None or request.chord is not None:
+        return None
+    if request.replaced_task_nesting:
+        return WorkflowPosition(request.id, request.task, "single", is_replacement=True)
+    return WorkflowPosition(request.id, request.task, "single", total=1, start="call")
+
+
+def count_added_tasks(replaced: RequestFields, sent: Sequence[RequestFields]) -> int:
+    """Return by how many tasks a replacement, whose first messages are among `sent`, has made its workflow larger.
+
+    Raises:
+        DecodeError: A signature is invalid.
+    """
+    names_by_id: dict[str, str] = {}
+    for request in sent:
+        if request.replaced_task_nesting > replaced.replaced_task_nesting:
+            names_by_id[request.id] = request.task
+            names_by_id.update((step.id, step.name) for step in following_steps(request))
+
+    earlier_ids = {replaced.id, *(step.id for step in following_steps(replaced))}
+    return sum(task_id not in earlier_ids and name not in UNLISTED_TASKS for task_id, name in names_by_id.items())
 
 
 def _position_in(request: RequestFields) -> WorkflowPosition | None:
@@ -180,7 +227,16 @@ def _position_in(request: RequestFields) -> WorkflowPosition | None:
 
 def _position_at_end(request: RequestFields, groups: tuple[str, ...]) -> WorkflowPosition:
     """Return the position of a task that no other follows."""
-    group_id = _final_group({"task_id": request.id, "group_id": request.group, "group_index": request.group_index})
+    options = {
+        "task_id": request.id,
+        "group_id": request.group,
+        "group_index": request.group_index,
+        "replaced_task_nesting": request.replaced_task_nesting,
+    }
+    if _has_lost_group(options):
+        return WorkflowPosition(request.id, request.task, "member", group_ids=groups)
+
+    group_id = _final_group(options)
     if group_id is None or not in_same_block(request.id, group_id):
         return WorkflowPosition(group_id or request.id, request.task, "last", group_ids=groups)
 
@@ -192,13 +248,25 @@ def _position_at_end(request: RequestFields, groups: tuple[str, ...]) -> Workflo
 
 def _total(request: RequestFields) -> int | None:
     """Return the number of tasks in a chain, if this is its first step."""
-    chain = request.chain or ()
-    is_first = not position_of(request.id) if is_derived(request.id) else not request.parent_id
-    if not is_first:
-        return None
-    options = [each for _, each in iter_task_ids(chain)]
     # If the chain is a member of a group, the workflow also has the other members, whose number is not known here.
-    return None if not options or options[0].get("group_id") else 1 + len(options)
+    if _start_of(request) != "call":
+        return None
+    later_count = sum(1 for _ in iter_task_ids(request.chain or ()))
+    return 1 + later_count if later_count else None
+
+
+def _start_of(request: RequestFields) -> Literal["", "call", "member"]:
+    """Return the value for `WorkflowPosition.start`."""
+    is_first = not position_of(request.id) if is_derived(request.id) else not request.parent_id
+    if not is_first or request.replaced_task_nesting:
+        return ""
+
+    # Of a chain in a group, only the last step has the id of that group.
+    return "member" if request.group or _later_group_ids(request) else "call"
+
+
+def _later_group_ids(request: RequestFields) -> set[str]:
+    return {str(options["group_id"]) for _, options in iter_task_ids(request.chain or ()) if options.get("group_id")}
 
 
 def _final_group(options: Mapping[str, Any]) -> str | None:
@@ -209,9 +277,21 @@ def _final_group(options: Mapping[str, Any]) -> str | None:
     """
     task_id = str(options.get("task_id"))
     group_id = options.get("group_id")
-    if not isinstance(group_id, str) or options.get("group_index") is None:
+    if not isinstance(group_id, str) or options.get("group_index") is None or _has_lost_group(options):
         return None
     return None if in_same_block(task_id, group_id) and task_id > group_id else group_id
+
+
+def _has_lost_group(options: Mapping[str, Any]) -> bool:
+    """Return whether a task is the body of a chord that has replaced a member of a group.
+
+    It has the id and the index of that member, but the group id of its own header, which is from another block. Its own id
+    still leads to the record of the workflow.
+    """
+    task_id = str(options.get("task_id"))
+    group_id = str(options.get("group_id"))
+    is_replaced_member = bool(options.get("replaced_task_nesting")) and options.get("group_index") is not None
+    return is_replaced_member and is_derived(task_id) and is_derived(group_id) and not in_same_block(task_id, group_id)
 
 
 class _End(NamedTuple):
@@ -281,7 +361,7 @@ class KnownPositions:
             self._positions.clear()
 
         if head.group and request.chord is not None and head.id < head.group:  # a header task
-            self._positions[head.group] = position
+            self._positions[head.group] = replace(position, start="")
         elif request.chain and not position.group_ids and in_same_block(head.id, position.end_id):
             self._positions[block_of(head.id)] = WorkflowPosition(position.end_id, position.end_name)
 
@@ -289,10 +369,11 @@ class KnownPositions:
         """Return the position of a successful run, or None if its message has to be decoded."""
         if head.group:
             is_member = not sent and head.id < head.group and in_same_block(head.id, head.group)
-            return self._positions.get(head.group) if is_member else None
+            is_start = not position_of(head.id)
+            return self._positions.get(head.group) if is_member and not is_start else None
 
         position = self._positions.get(block_of(head.id))
         if position is not None and head.id == position.end_id:
             return WorkflowPosition(head.id, head.task, "last")
         # Only a step in the middle is certain to be like the others. The first one also has the length of the chain.
-        return position if sent and head.parent_id else None
+        return position if sent and head.parent_id and position_of(head.id) else None

@@ -240,12 +240,13 @@ function head(page, task) {
 
 // The cards below the timeline
 
-function workflow({ nodes, states, total, failed, is_complete: isComplete, has_history: hasHistory }, id) {
+function workflow({ nodes, states, size: tasks, failed, is_size_exact: isSizeExact, is_complete: isComplete, has_history: hasHistory, canvas_name: name, canvas_arguments: args }, id) {
   const keys = Object.entries(states).map(([state, each]) => {
     const [label, tone] = stateStyle(state);
     return h("span.key", { class: tone }, `${number(each)} ${label.toLowerCase()}`);
   });
-  const size = count(total, "task") + (isComplete ? "" : ", of which the nearest are shown");
+  const call = name && `${name}${args === null ? "" : `(${args})`}: `;
+  const size = call + (isSizeExact ? "" : "at least ") + count(tasks, "task") + (isComplete ? "" : ", of which the nearest are shown");
   const hint = !hasHistory && h("p.note", "Steps that have succeeded may be missing. ", historyHint());
   return card(["Workflow", h("span.faint", size)], [graph(nodes, id, failed.map((step) => step.id)), hint], h("div.legend", keys));
 }

@@ -43,6 +43,8 @@ function errorLines({ state, error: { text, task_id: id, call, other_count: othe
 
 const undoLine = (label, names) => names.length > 0 && h("div.faint.two-lines", { title: names.join(", ") }, `${label} ${names.join(", ")}`);
 
+const foundByLine = ({ found_by: call }) => call && h("div.faint.two-lines", { title: call }, "Found by ", h("span.mono", call));
+
 const statusCell = (workflow) => [
   workflow.is_cancelled && h("div", "Cancelled, and about to end"),
   workflow.has_given_up && h("div", "Has given up"),
@@ -68,7 +70,7 @@ function rowButtons(page, { id, kind, state, events, recipient_id: recipientId, 
 /** The columns. Those that would be empty in every row leave their room to the others. */
 const columns = (page, rows) => [
   { title: "State", class: "state-and-progress", width: 124, cell: ({ state, progress }) => [stateBadge(state), progress && progressBar(progress, "")] },
-  { title: "Workflow", cell: (workflow) => [taskCell(workflow), h("div.id.mono.faint.clip", workflow.id)] },
+  { title: "Workflow", cell: (workflow) => [taskCell(workflow), h("div.id.mono.faint.clip", workflow.id), foundByLine(workflow)] },
   stateOf(page) !== "succeeded" && { title: "Wait or error", cell: statusCell },
   { title: "Started", class: "number", width: 108, cell: (workflow) => time(workflow.started_at) },
   stateOf(page) === "succeeded" && { title: "Ended", class: "number", width: 116, cell: (workflow) => time(workflow.ended_at) },

@@ -1,0 +1,267 @@
+"""A canvas has one name, one set of arguments and one size, and only those select it for a cancellation."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from celeriac import Celeriac, chain, chord, group
+from celeriac.cli import main
+from celeriac.operations import NotFound, WorkflowFilter
+from celeriac.testing.worker import start_worker
+from support.waiting import WAIT_S, eventually
+from support.workflow_states import rows_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.one_store]
+
+MAIL_COUNT = 3
+
+
+def make_app(folder: Path, done: list[tuple[str, str]]) -> Celeriac:
+    """Return an app whose tasks `upload` and `invoice` wait in a queue that no worker has at first."""
+    app = Celeriac("tenants", broker=f"sqlite:///{folder}/celeriac.db", set_as_current=False)
+    app.conf.task_hidden_arguments = ["token"]
+
+    def declare(name: str, **options) -> None:
+        @app.task(name=name, shared=False, **options)
+        def task(tenant="", token=None):
+            if tenant == "broken":
+                raise ValueError(f"{tenant} has no address")
+            done.append((name, tenant))
+
+    for name in ("export", "measure", "finish"):
+        declare(name)
+    for name in ("upload", "invoice"):
+        declare(name, queue="late")
+
+    @app.task(name="launch", shared=False, bind=True)
+    def launch(self, tenant, count=MAIL_COUNT, token=None):
+        mails = [app.signature("measure", (tenant,)), *(app.signature("invoice", (tenant,)) for _ in range(count - 1))]
+        return self.replace(chord(mails, app.signature("finish", immutable=True)))
+
+    @app.task(name="forward", shared=False, bind=True)
+    def forward(self, tenant, name):
+        return self.replace(app.signature(name, ("renamed",)))
+
+    return app
+
+
+@pytest.fixture
+def done() -> list[tuple[str, str]]:
+    return []
+
+
+@pytest.fixture
+def app(tmp_path, done) -> Iterator[Celeriac]:
+    with make_app(tmp_path, done) as app:
+        yield app
+
+
+def working(app: Celeriac, *queues: str, task_history: bool = True):
+    return start_worker(app, perform_ping_check=False, queues=[*queues], task_history=task_history)
+
+
+def shapes(app: Celeriac, tenant: str) -> dict[str, tuple]:
+    """Return canvases, each with its title and its size. Those that begin with a group also work for another tenant."""
+
+    def task(name, *args, **options):
+        return app.signature(name, args, immutable=True, **options)
+
+    def billing(each):
+        return task("measure", each) | task("invoice", each)
+
+    export = f"export(tenant='{tenant}')"
+    launch = f"launch(tenant='{tenant}')"
+    chosen = [task(name, *args, task_id=f"{tenant}-{name}") for name, *args in (("export", tenant), ("upload",))]
+    return {
+        "chain": (chain(task("export", tenant), task("measure"), task("upload")), export, 3),
+        "chosen ids": (chain(*chosen), export, 2),
+        "chosen first id": (
+            chain(task("export", tenant, task_id=f"{tenant}-first"), task("measure"), task("upload")),
+            export,
+            3,
+        ),
+        "chain before a group": (task("export", tenant) | group(task("upload"), task("upload")), export, 3),
+        "chain before a chord": (task("export", tenant) | chord([task("upload")] * 2, task("finish")), export, 4),
+        "replaced": (task("launch", tenant), launch, MAIL_COUNT + 1),
+        "replaced twice": (
+            task("forward", tenant, "launch"),
+            f"forward(tenant='{tenant}', name='launch')",
+            MAIL_COUNT + 1,
+        ),
+        "replaced first step": (task("launch", tenant) | task("export"), launch, MAIL_COUNT + 2),
+        "replaced last step": (task("export", tenant) | task("launch", "all"), export, MAIL_COUNT + 2),
+        "group": (group(task("measure", tenant), task("invoice", "other")), "group of measure", 2),
+        "group of chains": (group(billing(tenant), billing("other")), "group of measure → invoice", 4),
+        "chord of chains": (chord([billing(tenant), billing("other")], task("finish")), "group of measure → finish", 5),
+        "group of replaced": (
+            group(task("launch", tenant), task("launch", "other")),
+            "group of launch",
+            2 * (MAIL_COUNT + 1),
+        ),
+        "member that ends in a group": (
+            group(task("measure", tenant) | group(task("invoice"), task("invoice")), billing("other")),
+            "group of measure → invoice",
+            5,
+        ),
+    }
+
+
+def becomes(read, expected) -> None:
+    """Wait until `read()` equals `expected`, and show the difference if it never does."""
+    try:
+        eventually(lambda: read() == expected, WAIT_S)
+    except pytest.fail.Exception:
+        assert read() == expected
+
+
+def send(cases: dict[str, tuple]) -> dict[str, str]:
+    return {label: canvas.delay().id for label, (canvas, _, _) in cases.items()}
+
+
+def titles(app: Celeriac, ids: dict[str, str], **wanted) -> dict[str, str | None]:
+    rows = rows_of(app, **wanted)
+    return {label: rows[task_id].title if task_id in rows else None for label, task_id in ids.items()}
+
+
+def test_a_canvas_keeps_its_name_its_arguments_and_its_size_until_it_has_succeeded(app):
+    cases = shapes(app, "acme")
+    expected = {label: title for label, (_, title, _) in cases.items()}
+    sizes = {label: size for label, (_, _, size) in cases.items()}
+
+    def seen_sizes():
+        return {label: app.operations.workflows.graph(task_id).size for label, task_id in ids.items()}
+
+    ids = send(cases)
+    with working(app, "celery"):
+        becomes(lambda: titles(app, ids, state="running"), expected)
+        becomes(seen_sizes, sizes)
+    assert set(rows_of(app)) == set(ids.values())
+    replaced_ids = [task_id for label, task_id in ids.items() if "replaced" in label]
+    assert {app.operations.tasks.describe(task_id).state for task_id in replaced_ids} == {"RUNNING"}
+    assert app.operations.tasks.describe(ids["replaced"]).name == "launch"
+
+    with working(app, "celery", "late"):
+        becomes(lambda: rows_of(app), {})
+    assert titles(app, ids, state="succeeded") == expected
+    assert set(rows_of(app, state="succeeded")) == set(ids.values())
+    assert seen_sizes() == sizes
+    assert app.operations.tasks.describe(ids["replaced"]).name == "launch"
+    with pytest.raises(NotFound):
+        app.operations.workflows.dismiss(ids["chain"])
+
+
+def test_a_filter_cancels_the_canvases_that_began_with_its_arguments_and_no_other(app, done):
+    cases = shapes(app, "acme")
+    ids = send(cases)
+    bystander_ids = send(shapes(app, "globex"))
+    with working(app, "celery"):
+        becomes(lambda: titles(app, ids), {label: title for label, (_, title, _) in cases.items()})
+        becomes(lambda: None in titles(app, bystander_ids).values(), False)
+
+    report = app.operations.workflows.cancelling(WorkflowFilter(search="tenant=acme")).run()
+    own_ids = {ids[label] for label, (_, title, _) in cases.items() if "acme" in title}
+    assert (set(report.subjects), report.count) == (own_ids, len(own_ids))
+    assert report.subjects[ids["replaced"]] == "launch(tenant='acme'): 3 unfinished tasks"
+    assert ids["group"] in report.left_out
+    assert set(report.left_out) <= set(ids.values()) - own_ids
+
+    done.clear()
+    with working(app, "celery", "late"):
+        becomes(lambda: rows_of(app), {})
+    succeeded_ids = set(rows_of(app, state="succeeded"))
+    assert succeeded_ids == {*bystander_ids.values(), *ids.values()} - own_ids
+    # Only the groups have gone on for that tenant: two chains, and the mails of one member that has replaced itself.
+    assert done.count(("invoice", "acme")) == 2 + MAIL_COUNT - 1
+
+
+@pytest.mark.parametrize("task_history", [True, False], ids=["history", "no history"])
+def test_the_failure_of_one_tenant_does_not_cancel_the_work_of_the_others(app, done, task_history, capsys):
+    def task(name, *args):
+        return app.signature(name, args, immutable=True)
+
+    nightly = group(task("measure", each) | task("invoice", each) for each in ("broken", "acme")).delay()
+    own = (task("export", "broken") | task("upload")).delay()
+    with working(app, "celery", task_history=task_history):
+        becomes(lambda: (set(rows_of(app, state="failed")), done), ({nightly.id, own.id}, [("measure", "acme")]))
+
+    for words in ("tenant=broken", "broken"):  # the second is also in the error
+        assert main(["cancel", "--match", words, "--dry-run", "--json"], app=app) == 0
+        answer = json.loads(capsys.readouterr().out)
+        assert ([*answer["subjects"]], [*answer["left_out"]]) == ([own.id], [nightly.id])
+    assert rows_of(app, search="tenant=broken")[nightly.id].found_by == "measure(tenant='broken')"
+
+    assert main(["cancel", "--match", "tenant=broken", "--yes"], app=app) == 0
+    printed = capsys.readouterr()
+    assert printed.out == "Cancelled 1 workflow.\n"
+    assert f"Selected:\n  {own.id} export(tenant='broken'): " in printed.err.replace(f"{own.id}  ", f"{own.id} ")
+    assert f"Left out:\n  {nightly.id}" in printed.err
+
+    with working(app, "late", task_history=task_history):
+        eventually(lambda: ("invoice", "acme") in done, WAIT_S)
+
+
+def test_without_the_history_a_filter_names_the_canvases_whose_first_call_is_not_known(app):
+    steps = [("export", ("acme",)), ("measure", ("broken",)), ("upload", ())]
+    found = chain(app.signature(name, args, immutable=True) for name, args in steps).delay()
+    with working(app, "celery", task_history=False):
+        becomes(lambda: {key: row.title for key, row in rows_of(app).items()}, {found.id: "… → upload"})
+
+    workflows = app.operations.workflows
+    for words, reason in (("tenant=acme", "is not known"), ("tenant=broken", "only its task measure(")):
+        report = workflows.cancelling(WorkflowFilter(search=words)).run()
+        assert (report.count, [*report.left_out]) == (0, [found.id])
+        assert reason in report.left_out[found.id]
+    assert workflows.retrying(WorkflowFilter(search="tenant=broken")).preview().count == 1
+    assert workflows.cancelling(found.id).preview().subjects == {
+        found.id: "… → upload: all of its tasks that have not finished"
+    }
+
+
+def test_a_task_that_is_replaced_by_one_task_is_no_canvas(app):
+    result = app.signature("forward", ("acme", "upload")).delay()
+    with working(app, "celery"):
+        eventually(lambda: app.history.runs(result.id), WAIT_S)
+
+    details = app.operations.tasks.describe(result.id)
+    assert (details.name, details.state, rows_of(app)) == ("upload", "QUEUED", {})
+
+
+def test_a_canvas_that_is_sent_again_with_its_id_is_a_new_one(app):
+    for tenant in ("acme", "globex"):
+        app.AsyncResult("nightly").forget()
+        (app.signature("export", (tenant,)) | app.signature("upload", immutable=True)).apply_async(task_id="nightly")
+        with working(app, "celery"):
+            becomes(lambda: titles(app, {"": "nightly"}), {"": f"export(tenant='{tenant}')"})
+        with working(app, "late"):
+            becomes(lambda: rows_of(app), {})
+
+
+def test_the_hidden_arguments_of_the_first_call_are_neither_stored_nor_shown(app):
+    results = [
+        app.signature("launch", ("acme",), {"token": "s3cret"}).delay(),
+        (app.signature("export", ("acme", "s3cret")) | app.signature("upload")).delay(),
+    ]
+    with working(app, "celery"):
+        becomes(lambda: [row.arguments is None for row in rows_of(app).values()], [False, False])
+
+    records = app.history.workflow_index().get_many([result.id for result in results])
+    assert "s3cret" not in repr((records, rows_of(app)))
+
+
+@pytest.mark.parametrize("task_history", [True, False], ids=["history", "no history"])
+def test_a_chord_that_is_larger_than_what_is_read_of_a_queue_has_its_size_or_says_so(app, task_history, capsys):
+    result = app.signature("launch", ("acme", 600)).delay()
+    with working(app, "celery", task_history=task_history):
+        eventually(lambda: app.operations.queues.get("celery").waiting == 0, WAIT_S)
+        eventually(lambda: app.operations.queues.get("late").waiting == 599, WAIT_S)
+
+    assert main(["workflows", result.id], app=app) == 0
+    title = capsys.readouterr().out.splitlines()[0]
+    expected = (
+        "launch(tenant='acme', count=600): a workflow of 601 tasks" if task_history else "a workflow of at least 50"
+    )
+    assert expected in title
