@@ -7,6 +7,9 @@ from typing import Any
 
 import click
 
+from celeriac._core.model.advice.shell import quote
+from celeriac._core.monitoring.search import find_unquoted_phrase, search_word
+from celeriac._core.monitoring.shown_calls import text_of
 from celeriac.cli import params as cli_params
 from celeriac.cli.typed_options import Decorator
 
@@ -53,7 +56,30 @@ def _all_words(_ctx: click.Context, _param: click.Parameter, texts: Sequence[str
     # Such a text is usually an unset variable, and without it more tasks would be selected than were meant.
     if len(texts) > 1 and not all(text.strip() for text in texts):
         raise click.BadParameter("one of its values is empty; give words or leave it out")
+
+    for text in texts:
+        _refuse_unquoted_phrase(text)
     return " ".join(texts) if texts else None
+
+
+def _refuse_unquoted_phrase(text: str) -> None:
+    """Refuse a text in which a plain word may be a part of the value before it.
+
+    A shell passes ``tenant="Globex Enterprise"`` without the quotes. As search words, that would select the calls of the
+    tenant Globex that contain the word Enterprise.
+    """
+    found = find_unquoted_phrase(text)
+    if found is None:
+        return
+
+    name, (value, *plain_words) = found
+    as_one_value = search_word(name, text_of(" ".join([value, *plain_words])))
+    as_further_words = f"{quote(f'{name}={value}')} --match {quote(' '.join(plain_words))}"
+    raise click.BadParameter(
+        f"it is unclear where the value of {name} ends, because a shell removes quotes.\n"
+        f"For one value with spaces, write: --match {quote(as_one_value)}\n"
+        f"For a value and further words, write: --match {as_further_words}"
+    )
 
 
 def _all_names(_ctx: click.Context, _param: click.Parameter, lists: Sequence[Sequence[str]]) -> tuple[str, ...] | None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 from collections.abc import Iterator
 
 import pytest
@@ -202,6 +204,21 @@ def test_repeated_conditions_all_apply(app, capsys, conditions, count):
 
     assert json.loads(capsys.readouterr().out)["count"] == count
     assert len(app.operations.queues.search("celery").tasks) == 3 - count
+
+
+@pytest.mark.parametrize(
+    ("spelling", "remaining"), [("one value with spaces", "Globex"), ("a value and further words", "Globex Enterprise")]
+)
+def test_a_value_that_has_lost_its_quotes_is_refused_with_two_spellings_that_work(app, capsys, spelling, remaining):
+    ids = {tenant: app.tasks["mail"].delay("enterprise", tenant).id for tenant in ("Globex", "Globex Enterprise")}
+    delete = ["queues", "delete", "celery", "--yes"]
+
+    assert main([*delete, *shlex.split('--match tenant="Globex Enterprise"')], app=app) != 0
+    assert len(app.operations.queues.search("celery").tasks) == 2
+
+    (advice,) = re.findall(f"For {spelling}, write: (.*)", capsys.readouterr().err)
+    assert main([*delete, *shlex.split(advice)], app=app) == 0
+    assert [each.message.id for each in app.operations.queues.search("celery").tasks] == [ids[remaining]]
 
 
 def test_a_purge_spares_every_excluded_queue(app):

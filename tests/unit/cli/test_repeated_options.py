@@ -64,7 +64,9 @@ def test_a_repeated_option_is_combined_or_refused(name):
         if NO_FILTERS.intersection(option.opts) and name != "doctor":
             assert parsed(command, option, first, second) == parsed(command, option, second), where
         elif "--match" in option.opts:
-            assert parsed(command, option, "a=1", "b=2 word") == "a=1 b=2 word", where
+            assert parsed(command, option, "a=1", "word b=2", "last") == "a=1 word b=2 last", where
+            with pytest.raises(click.UsageError, match="where the value of b ends"):
+                parsed(command, option, "a=1", "b=2 word")
             with pytest.raises(click.UsageError, match="empty"):
                 parsed(command, option, "", "b=2")
         elif option.multiple:

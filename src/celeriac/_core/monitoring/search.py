@@ -13,6 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum, auto
+from itertools import takewhile
 from typing import Any, NoReturn, cast
 
 from celeriac._core.model.calls.hidden import MASK, HiddenArguments
@@ -336,6 +337,20 @@ def _default_repr(default: object) -> str:
     if issubclass(type(default), Enum):
         return _default_repr(cast("Enum", default).value)
     return repr(default) if type(default) in _SIMPLE_TYPES else "..."
+
+
+def find_unquoted_phrase(text: str) -> tuple[str, list[str]] | None:
+    """Return the first argument whose value has no quotes and is followed by plain words, with that value and those words.
+
+    ``tenant=Globex Enterprise plan=team`` gives ``("tenant", ["Globex", "Enterprise"])``.
+    """
+    words = [word for word in _WORD.finditer(text) if word[0]]
+    for position, word in enumerate(words):
+        name, _, unquoted_value = word.groups()
+        plain_words = [later[0] for later in takewhile(lambda later: not later[1], words[position + 1 :])]
+        if name and unquoted_value and plain_words:
+            return name, [unquoted_value, *plain_words]
+    return None
 
 
 def search_word(name: str, value: str) -> str:
