@@ -9,17 +9,15 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import click
 from msgspec import to_builtins
 
 from celeriac.cli.command import CliCommand, CliGroup, json_option, pass_json_on
-from celeriac.cli.invocation import Invocation, load_tasks, notice, using_app
+from celeriac.cli.invocation import Invocation, import_app, load_tasks, notice, using_app
 from celeriac.cli.output import as_data
-
-if TYPE_CHECKING:
-    from celeriac.operations.waiting.limits import LimitOperations, LimitStatus, LimitUse
+from celeriac.operations.waiting.limits import LimitOperations, LimitStatus, LimitUse, describe_return_of_calls
 
 _EPILOG = """
 \b
@@ -131,6 +129,7 @@ def set_limit(
         key = _key(operations.get(name), values)
         operations.set(name, key=key, rate=rate, max_concurrency=max_concurrency)
         _show(invocation, [(operations.get(name), operations.use(name, key))])
+        _say_when_calls_return(invocation)
 
 
 @limits.command(cls=CliCommand)
@@ -141,12 +140,20 @@ def reset(invocation: Invocation, /, name: str, values: Sequence[str]) -> None:
     """Undo a change of one key, or the change of all keys, and end a cooldown."""
     with _limits(invocation) as operations:
         key = _key(operations.get(name), values)
-        if not operations.reset(name, key=key):
+        if operations.reset(name, key=key):
+            _say_when_calls_return(invocation)
+        else:
             notice(invocation, "There was no such change.")
         status = operations.get(name)
         _show(invocation, [(status, operations.use(name, key))])
     if not values and any(use.is_overridden for use in status.keys):
         notice(invocation, "Single keys keep their own changes. Reset each with --key.")
+
+
+def _say_when_calls_return(invocation: Invocation) -> None:
+    facts = import_app(invocation)._celeriac.operations.servers.broker_facts()
+    if note := describe_return_of_calls(facts):
+        notice(invocation, note)
 
 
 def _key_text(status: LimitStatus, use: LimitUse) -> str:

@@ -19,11 +19,12 @@ from celeriac.cli.command import CliCommand, CliGroup, json_option, limit_option
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.filters import match_option, names_option
 from celeriac.cli.hand_back import run_hand_back
-from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
+from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
 from celeriac.cli.typed_options import pass_group, stacked
 from celeriac.operations import NotFound, Operations, QueueCounts, WaitingFilter
+from celeriac.operations.waiting.limits import describe_return_of_calls
 
 _SHOWN = 20
 """Default number of messages listed: about one screen."""
@@ -507,13 +508,17 @@ def _set_tasks_paused(
     operations = open_operations(load_app(invocation))
     change = operations.queues.pause_task if is_paused else operations.queues.resume_task
     scope = f"all queues, not only in {', '.join(names)}" if names else "all queues"
+    has_resumed = False
     for task in tasks:
         was_paused = task in operations.queues.paused_tasks()
+        has_resumed |= was_paused and not is_paused
         change(task)
         done = f"{'Paused' if is_paused else 'Resumed'} the task {task} in {scope}."
         unchanged = f"The task {task} was {'already' if is_paused else 'not'} paused."
         click.echo(unchanged if is_paused == was_paused else done, err=wants_json)
 
+    if has_resumed and (note := describe_return_of_calls(operations.servers.broker_facts())):
+        notice(invocation, note)
     if wants_json:
         click.echo(as_data.dump([{"task": task, "paused": is_paused} for task in tasks]))
     return 0

@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, action, query
+from celeriac.operations.waiting.limits import describe_return_of_calls
 
 
 @query("limits")
@@ -21,12 +22,15 @@ def set_limit(
     rate: Name | None = None,
     max_concurrency: int | Literal["unlimited"] | None = None,
     key: str | list[str | None] | None = None,
-) -> None:
-    """Change what a limit allows, for one key or for all."""
+) -> dict[str, Any]:
+    """Change what a limit allows, for one key or for all. A `note` says when that reaches the calls that wait."""
     cluster.operations.limits.set(name, rate=rate, max_concurrency=max_concurrency, key=key)
+    return {"note": describe_return_of_calls(cluster.operations.servers.broker_facts())}
 
 
 @action("limits/reset")
 def reset(cluster: Cluster, name: Name, key: str | list[str | None] | None = None) -> dict[str, Any]:
-    """Undo a change, and return whether there was one."""
-    return {"was_set": cluster.operations.limits.reset(name, key=key)}
+    """Undo a change, and return whether there was one. A `note` says when that reaches the calls that wait."""
+    was_set = cluster.operations.limits.reset(name, key=key)
+    note = describe_return_of_calls(cluster.operations.servers.broker_facts()) if was_set else None
+    return {"was_set": was_set, "note": note}

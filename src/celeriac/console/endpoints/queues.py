@@ -20,6 +20,7 @@ from celeriac.operations import BulkAction, WaitingFilter
 from celeriac.operations.monitoring.activity import Period
 from celeriac.operations.tasks.listing import listed_waiting
 from celeriac.operations.waiting.actions import DELETING_QUEUE, DelayedFilter, InEachQueue
+from celeriac.operations.waiting.limits import describe_return_of_calls
 
 _COUNTS_SHOWN = 10
 
@@ -186,9 +187,11 @@ def pause_task(cluster: Cluster, task: Name) -> None:
 
 
 @action("queues/resume-task")
-def resume_task(cluster: Cluster, task: Name) -> None:
-    """Let workers start a paused task again."""
+def resume_task(cluster: Cluster, task: Name) -> dict[str, Any]:
+    """Let workers start a paused task again. A `note` says when that reaches the calls that wait."""
+    was_paused = task in cluster.operations.queues.paused_tasks()
     cluster.operations.queues.resume_task(task)
+    return {"note": describe_return_of_calls(cluster.operations.servers.broker_facts()) if was_paused else None}
 
 
 @action("queues/purge")

@@ -1,6 +1,6 @@
 import { h } from "../dom.js";
 import { number } from "../format.js";
-import { action, amount, badge, card, empty, formAction, meter, table, url } from "../widgets.js";
+import { action, amount, badge, card, empty, formAction, meter, table, url, withNote } from "../widgets.js";
 
 const DIGEST_CHARS = 8;
 
@@ -37,7 +37,7 @@ function change(page, limit, label, use, values) {
     max_concurrency: /^[0-9]+$/.test(form.most) ? Number(form.most) : form.most || null,
     key: values ? keyOf(limit.by.map((_, index) => form[`key${index}`])) : null,
   });
-  return formAction(page, label, { title: `${label}: ${limit.name}`, fields, path: "limits/set", body, done: () => `${limit.name} was changed.` });
+  return formAction(page, label, { title: `${label}: ${limit.name}`, fields, path: "limits/set", body, done: withNote(`${limit.name} was changed.`) });
 }
 
 function actions(page, limit, use) {
@@ -47,7 +47,7 @@ function actions(page, limit, use) {
   return h(
     "div.actions",
     change(page, limit, "Change", use, values),
-    use.is_overridden && action(page, "Reset", { path: "limits/reset", body, done: () => `${limit.name} was reset.` }),
+    use.is_overridden && action(page, "Reset", { path: "limits/reset", body, done: withNote(`${limit.name} was reset.`) }),
   );
 }
 

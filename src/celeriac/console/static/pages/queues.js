@@ -1,7 +1,7 @@
 import { chart } from "../charts.js";
 import { h } from "../dom.js";
 import { count, number, searchWord, sentence, span } from "../format.js";
-import { action, amount, awaited, badge, card, empty, formAction, meter, stateStyle, table, tabs, taskCell, time, url } from "../widgets.js";
+import { action, amount, awaited, badge, card, empty, formAction, meter, stateStyle, table, tabs, taskCell, time, url, withNote } from "../widgets.js";
 
 /** The counts of a queue, each with the tab that lists its tasks. */
 const COUNTS = { ready: ["Ready", "waiting"], blocked: ["Blocked", "waiting"], delayed: ["Delayed", "delayed"], running: ["Running", "running"] };
@@ -62,7 +62,7 @@ function pausedTasks(page) {
   if (!page.data.paused) return card("Paused tasks", awaited(page.errors.paused));
 
   const { tasks } = page.data.paused;
-  const resume = (task) => action(page, "Resume", { path: "queues/resume-task", body: { task }, done: () => `${task} was resumed.` });
+  const resume = (task) => action(page, "Resume", { path: "queues/resume-task", body: { task }, done: withNote(`${task} was resumed.`) });
   const columns = [{ title: "Task", cell: (task) => h("span.name.clip", task) }, { title: "", width: 100, cell: resume }];
   const pause = formAction(page, "Pause a task", {
     title: "Pause a task in all queues",
