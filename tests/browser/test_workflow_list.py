@@ -141,12 +141,12 @@ def test_three_workflows_among_300_are_repaired_from_the_overview_by_keyboard(do
     open_overview(page)
     press(page, page.locator(".stat", has_text="Delayed"))
     press(page, page.get_by_role("link", name="documents.extract"))
-    expect(page.locator(".failure")).to_contain_text("Retrying, attempt 7 of 9")
+    expect(page.locator(".failure")).to_contain_text("Retrying (retry 6 of 8)")
     expect(page.locator("#sidebar [aria-current]")).to_contain_text("Tasks")
     look(page, "retrying-task")
     press(page, page.locator(".facts div", has_text="Workflow").get_by_role("link", name=stuck.id))
     expect(page.locator(".heading .badge")).to_have_text("Running")
-    expect(page.locator(".failure")).to_contain_text("Retrying in “pages”, attempt 7 of 9")
+    expect(page.locator(".failure")).to_contain_text("Retrying in “pages” (retry 6 of 8)")
     expect(page.locator(".failure .call")).to_have_text("documents.extract(document='doc-slow', page=2)")
     expect(page.locator(".failure .error")).to_contain_text("429 Too Many Requests")
     expect(page.locator("#sidebar [aria-current]")).to_have_text("Workflows")
@@ -161,8 +161,7 @@ def test_three_workflows_among_300_are_repaired_from_the_overview_by_keyboard(do
     look(page, "running")
     throttled.unlink()
     press(page, page.get_by_role("link", name="documents.extract(document='doc-slow', page=2)"))
-    press(page, page.locator(".more summary"))
-    press(page, page.get_by_role("button", name="Run now"))
+    press(page, page.locator(".failure").get_by_role("button", name="Retry now"))
     assert stuck.get(timeout=WAIT_S) == [1, 2, 3]
 
 

@@ -229,7 +229,7 @@ def test_a_workflow_that_is_stuck_on_a_member_shows_its_call_its_error_and_its_a
         of_member = run(command, member_id)
         for lines in (words_of(of_workflow.out), words_of(of_member.out)):
             assert f"Retrying: extract(kind='throttled', page=2) {member_id}" in lines
-            assert "Now at: attempt 7 of 9" in lines
+            assert "Now at: retry 6 of 8" in lines
             assert "Last error: ConnectionError: 429" in lines
         assert of_workflow.suggestion("Ask about the called task") == ["why", member_id]
         assert "Workflow: doc-throttled" in words_of(of_member.out)

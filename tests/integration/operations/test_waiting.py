@@ -12,9 +12,10 @@ from contextlib import closing
 from datetime import datetime, timedelta, timezone
 
 import pytest
+from cryptography.fernet import Fernet
 from msgspec.structs import asdict, replace
 
-from celeriac import Celeriac, chord
+from celeriac import Celeriac, chord, durable
 from celeriac._core.model.message import Ack, Bury, Requeue, Settlement
 from celeriac._core.monitoring import depths
 from celeriac._core.wire.serialization.registry import enable_insecure_serializers, unregister
@@ -137,6 +138,83 @@ def test_one_tenant_is_found_and_its_tasks_are_moved_run_now_and_deleted(app, dr
     assert len(drain(app, "slow", "celery")) == 5
     assert [app.AsyncResult(each).get(WAIT_S) for each in acme] == [["slow", None]] * 5
     assert (waiting(app), app.AsyncResult(ready[2]).state) == (delayed[1:], "REVOKED")
+
+
+def start_durable_tasks(app: Celeriac, drain) -> list[str]:
+    """Leave the task ``backoff`` waiting for a retry, and ``sleep`` asleep. Return the list of the steps that begin."""
+    begun: list[str] = []
+
+    def register(name):
+        begun.append(name)
+        if begun == ["backoff"]:
+            raise ConnectionError("429")
+
+    @app.task(name="onboard", shared=False, durable=True, autoretry_for=(ConnectionError,), default_retry_delay=3600)
+    def onboard(name):
+        if name == "sleep":
+            durable.sleep("trial", 3600)
+        durable.step("register", register, name)
+
+    for name in ("backoff", "sleep"):
+        onboard.apply_async((name,), task_id=name)
+    drain(app)
+    return begun
+
+
+@pytest.mark.parametrize("url", ["sqlite", "redis"], indirect=True)
+@pytest.mark.parametrize("way", ["command with ids", "command for all", "console with ids", "console for all"])
+def test_run_now_ends_the_backoff_of_a_durable_step_and_no_sleep(app, drain, capsys, way):
+    begun = start_durable_tasks(app, drain)
+    ids = ["backoff", "sleep"] if way.endswith("ids") else []
+
+    if way.startswith("command"):
+        exit_code = main(["queues", "run-now", "celery", *(ids or ["--all"]), "--yes", "--json"], app=app)
+        assert exit_code == (1 if ids else 0)
+        reply = json.loads(capsys.readouterr().out)
+    else:
+        with serving(console_app(app)) as client:
+            assert client.get("/api/task?id=backoff").json()["retrying"]["backoff_queue"] == "celery"
+            selection = {"ids": ids} if ids else {"match": {}}
+            reply, cursor = {"count": 0, "skipped": {}, "warnings": {}}, None
+            while True:
+                body = {"queue": "celery", **selection, "page": {"cursor": cursor}}
+                page = client.post("/api/queues/run-now", json=body).json()
+                reply["count"] += page["count"]
+                reply["skipped"] |= page["skipped"]
+                reply["warnings"] |= page["warnings"]
+                if (cursor := page["cursor"]) is None:
+                    break
+
+    (reason,) = [reply["skipped"]["sleep"]] if ids else reply["warnings"]
+    assert (reply["count"], "sleeps" in reason) == (1, True)
+    assert [each.state for each in drain(app)] == ["SUCCESS"]
+    assert begun == ["backoff", "backoff"]
+
+
+@on_sqlite
+@pytest.mark.parametrize("seal", ["signed", "encrypted"])
+def test_the_backoff_in_a_sealed_journal_is_ended_only_with_its_key(app, url, drain, tmp_path, request, seal):
+    if seal == "signed":
+        app.conf.update(make_signer(tmp_path, "shop").settings())
+        app.setup_security()
+        request.addfinalizer(enable_insecure_serializers)  # `setup_security` changes the whole process
+        request.addfinalizer(lambda: unregister("auth"))
+    else:
+        app.conf.update(
+            encryption_keys=[Fernet.generate_key()],
+            task_serializer="encrypted",
+            result_serializer="encrypted",
+            accept_content=["encrypted"],
+        )
+    begun = start_durable_tasks(app, drain)
+
+    with Celeriac("keyless", broker=url, backend=url, set_as_current=False) as keyless:
+        report = keyless.operations.queues.running_now("celery", "backoff").run()
+    assert (report.count, "no key" in report.skipped["backoff"], drain(app)) == (0, True, [])
+
+    assert app.operations.queues.running_now("celery", "backoff").run().count == 1
+    assert [each.state for each in drain(app)] == ["SUCCESS"]
+    assert begun == ["backoff", "backoff"]
 
 
 def test_running_all_now_leaves_the_retries_that_it_causes(app, monkeypatch):

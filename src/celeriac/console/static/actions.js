@@ -26,6 +26,12 @@ export const runNowButton = (page, body, which = "") =>
     consequence: "They become ready at once, and start when a worker is free.",
   });
 
+export const retryNowButton = (page, queue, id) =>
+  button(page, "Retry now", {
+    path: "queues/run-now", body: { queue, ids: [id] }, verb: "Retry", done: "Made ready", noun: "delayed task", isHarmless: true,
+    consequence: "It becomes ready at once, and is tried again when a worker is free.",
+  });
+
 export const moveButton = (page, body, which) =>
   button(page, `Move${which}`, {
     path: "queues/move", body, verb: "Move", done: "Moved", isHarmless: true,

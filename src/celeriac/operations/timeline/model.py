@@ -113,6 +113,8 @@ class Failure(Struct, frozen=True, kw_only=True):
     """In `Timeline.retrying`, the number of the attempt that is due or running, from 2, if that is known."""
     attempts_max: int | None = None
     """How many attempts the task declares, if that is known."""
+    backoff_queue: str = ""
+    """In `Timeline.retrying`, the queue in which the retry is delayed, if `queues.running_now` can end that delay."""
 
 
 class Undos(Struct, frozen=True, kw_only=True):

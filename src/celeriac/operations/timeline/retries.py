@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from celeriac._core.model.message import Message
 from celeriac._core.model.states import RETRY
 from celeriac._features.durable.options import retries_of
+from celeriac._features.durable.rules import delay_s
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import describe_message, head_of
 from celeriac.operations.state_words import MESSAGE_STATES, RUNNING
@@ -105,7 +106,22 @@ class RetryFinder:
             traceback=task.traceback,
             attempt=attempt,
             attempts_max=None if step_name else self._attempts_max(task.name, attempt),
+            backoff_queue=self._backoff_queue(evidence, message),
         )
+
+    def _backoff_queue(self, evidence: Evidence, message: Message | None) -> str:
+        """Return `Failure.backoff_queue`."""
+        if self._connections.broker().backlog is None:
+            return ""
+
+        now = self._connections.app._celeriac.times.wall()
+        journal = evidence.journal
+        if journal is not None and journal.wait is not None:
+            is_delayed = journal.wait.kind == "retry" and delay_s(journal, journal.wait, now) > 0
+            message = message or journal.wait.messages[0]
+        else:
+            is_delayed = message is not None and (message.eta_at or 0.0) > now
+        return message.queue if message is not None and is_delayed else ""
 
     def _task_of(self, task_id: str, evidence: Evidence, message: Message | None) -> MemberTask:
         task = MemberTask(task_id)

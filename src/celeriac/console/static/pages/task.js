@@ -1,6 +1,6 @@
 // The page of a task. Its head says how it stands and what to do about it, and its timeline how it got there.
 
-import { deleteButton, retryButton, retryFromButton, runNowButton, sendEventButton } from "../actions.js";
+import { deleteButton, retryButton, retryFromButton, retryNowButton, runNowButton, sendEventButton } from "../actions.js";
 import { get, now } from "../api.js";
 import { h } from "../dom.js";
 import { count, dateTime, duration, number, relative, sentence } from "../format.js";
@@ -109,7 +109,7 @@ function otherActions(page, task) {
   const possible = {
     retry: keptIds.length > 0 && !task.failure?.obstacle,
     send_event: durable !== null && !["SUCCESS", "REVOKED"].includes(durable.end) && !undos.ending && !undos.cancel_refusal,
-    run_now: why.kind === "not_due" && Boolean(queue),
+    run_now: why.kind === "not_due" && Boolean(queue) && !task.retrying?.backoff_queue,
     cancel: canBeCancelled && !undos.ending && !undos.cancel_refusal,
     terminate: isOnWorker,
     terminate_and_keep: isOnWorker,
@@ -197,7 +197,7 @@ function advice({ id, action: proposed, failure, durable, undos, kept_ids: keptI
 const placeOf = ({ steps }) => (steps.length ? ` in ${steps.map((step) => `“${step}”`).join(" › ")}` : "");
 
 /** The box of an error, with the call that has raised it. */
-function errorBox(task, raised, { title, tone, advice: text }) {
+function errorBox(task, raised, { title, tone, advice: text, button }) {
   const { error, at, task_id: raisedId, task: name, arguments: args, other_count: others } = raised;
   const subject = raisedId === task.id ? name : h("a", { href: url("task", { id: raisedId }) }, name || raisedId);
   return h(
@@ -208,6 +208,7 @@ function errorBox(task, raised, { title, tone, advice: text }) {
     h("pre.error", error),
     frames(raised),
     text && h("p.advice", text),
+    button && h("div.toolbar", button),
   );
 }
 
@@ -216,10 +217,12 @@ function failure(task) {
   return errorBox(task, task.failure, { title: what + placeOf(task.failure), tone: "bad", advice: advice(task) });
 }
 
-function retrying(task) {
-  const { attempt, attempts_max: attemptsMax } = task.retrying;
-  const which = attempt === null ? "" : `, attempt ${attempt}${attemptsMax === null ? "" : ` of ${attemptsMax}`}`;
-  return errorBox(task, task.retrying, { title: `Retrying${placeOf(task.retrying)}${which}`, tone: "warn" });
+function retrying(page, task) {
+  const { attempt, attempts_max: attemptsMax, task_id: retriedId, backoff_queue: queue } = task.retrying;
+  // The reason below this box and the timeline count retries, and the first attempt is none.
+  const which = attempt === null ? "" : ` (retry ${attempt - 1}${attemptsMax === null ? "" : ` of ${attemptsMax - 1}`})`;
+  const button = queue && retryNowButton(page, queue, retriedId);
+  return errorBox(task, task.retrying, { title: `Retrying${placeOf(task.retrying)}${which}`, tone: "warn", button });
 }
 
 function reason({ id, why, progress }) {
@@ -234,7 +237,7 @@ function head(page, task) {
   const title = h("div", h("div.inline", h("h2.whole", name), stateBadge(task.state)), h("div.mono.faint", task.id));
   // A task that is tried again, or that others of its group hold up, has both a failure and a reason.
   const hasReason = !task.failure || !["step_failed", "dead_letter"].includes(task.why.kind);
-  const boxes = [task.failure && failure(task), task.retrying && retrying(task), hasReason && reason(task)];
+  const boxes = [task.failure && failure(task), task.retrying && retrying(page, task), hasReason && reason(task)];
   return h("section.card.head", h("div.heading", title, actions(page, task)), facts(task), values(task), boxes);
 }
 
