@@ -66,7 +66,7 @@ def drain(sleepers: int) -> None:
     """Wait until no task is ready or running, and check how many sleep."""
     while (depth := app.operations.queues.list("celery", exact=True)[0]).ready or depth.claimed:
         time.sleep(1)
-    assert depth.delayed == sleepers, f"{depth.delayed} tasks sleep"
+    assert depth.timers == sleepers, f"{depth.timers} tasks sleep"
 
 
 CALLS = {

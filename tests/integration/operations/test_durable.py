@@ -11,7 +11,7 @@ import pytest
 from cryptography.fernet import Fernet
 
 from celeriac import Celeriac, durable, group
-from celeriac._core.monitoring.counts import DELAYED_SAMPLE_SIZE
+from celeriac._core.monitoring.counts import DELAYED_READ_MAX, DELAYED_SAMPLE_SIZE
 from celeriac._features.durable.journals.index import add_to_index, scan_index
 from celeriac._features.durable.journals.store import find_stored, new_copy
 from celeriac.cli import main
@@ -283,14 +283,46 @@ def test_spent_timers_are_not_listed_or_counted_as_tasks(app, drain):
     done = start(app, drain, expense, events=["manager", "finance"])
     ids = [start(app, drain, expense, events=["manager"]).id, start(app, drain, expense).id]
     queues = app.operations.queues
-    assert queues.get("celery").delayed == 2
+    assert queues.get("celery").timers == 2
     assert [each.message.id for each in queues.search("celery").tasks] == ids
     assert [each.message.id for each in queues.peek("celery", limit=1)] == ids[:1]
     assert queues.count("celery").counts == {"expense": 2}
     assert queues.deleting("celery", WaitingFilter()).preview().count == 2
     assert queues.moving("celery", WaitingFilter(), to="other").run().count == 2
     assert queues.deleting("other", done.id).run().count == 0
-    assert (done.state, queues.get("other").delayed) == ("SUCCESS", 2)
+    assert (done.state, queues.get("other").timers) == ("SUCCESS", 2)
+
+
+@pytest.mark.parametrize("copies", [0, DELAYED_SAMPLE_SIZE + 31])
+def test_the_overview_and_the_list_of_tasks_count_the_same_tasks_as_delayed(app, drain, capsys, copies):
+    start(app, drain, app.tasks["fulfil"])
+    broker = app._celeriac.producer.broker()
+    (timer,) = broker.admin.peek("celery", 1, "delayed")
+    broker.publish([timer.message] * copies)
+    for _ in range(2):
+        app.tasks["plain"].apply_async(countdown=3600)
+
+    with serving(console_app(app)) as client:
+        (shown,) = client.get("/api/queues").json()["queues"]
+        on_tab = client.get("/api/tasks/counts").json()["delayed"]
+    assert shown["delayed"] == on_tab["count"] == 2
+    assert (shown["timers"], shown["is_estimate"]) == (copies + 1, False)
+    assert app.operations.queues.get("celery").waiting == copies + 3
+
+    assert main(["queues", "--interval", "0"], app=app) == 0
+    titles, cells = (line.split() for line in capsys.readouterr().out.splitlines())
+    assert [cells[titles.index(title)] for title in ("delayed", "timers")] == ["2", str(copies + 1)]
+
+
+@on_sqlite
+def test_a_sample_tells_many_timers_from_delayed_tasks(app, drain):
+    start(app, drain, app.tasks["fulfil"])
+    broker = app._celeriac.producer.broker()
+    (timer,) = broker.admin.peek("celery", 1, "delayed")
+    broker.publish([timer.message] * DELAYED_READ_MAX)
+
+    counts = app.operations.queues.get("celery")
+    assert (counts.delayed, counts.timers, counts.is_estimate) == (0, DELAYED_READ_MAX + 1, True)
 
 
 def test_many_spent_timers_are_estimated(app, drain):
@@ -299,7 +331,7 @@ def test_many_spent_timers_are_estimated(app, drain):
     (timer,) = broker.admin.peek("celery", 1, "delayed")
     broker.publish([new_copy(timer.message) for _ in range(DELAYED_SAMPLE_SIZE)])
     counts = app.operations.queues.get("celery")
-    assert (counts.delayed, counts.is_estimate) == (0, True)
+    assert (counts.delayed, counts.timers, counts.is_estimate) == (0, 0, True)
 
 
 @on_sqlite
@@ -309,7 +341,7 @@ def test_deleting_a_spent_timer_leaves_its_task_alone(app, drain):
     app.operations.queues.moving("celery", WaitingFilter(state="delayed"), to="old").run()
     drain(app)
     app.operations.queues.deleting("old", WaitingFilter()).run()
-    assert (app.operations.queues.get("celery").delayed, result.state) == (1, "PENDING")
+    assert (app.operations.queues.get("celery").timers, result.state) == (1, "PENDING")
     assert listed(app) == [(result.id, "event finance or rejected")]
 
 
@@ -359,7 +391,7 @@ def test_a_task_whose_timer_is_deleted_is_revoked_with_its_call(app, drain, way)
     assert drain(app) == []
     assert [waiting.state, calling.state, app.AsyncResult(child).state] == ["REVOKED"] * 3
     assert plain.state == ("PENDING" if way == "purge" else "REVOKED")
-    assert (scan_index(app), app.operations.queues.get("celery").delayed) == ([], 0)
+    assert (scan_index(app), app.operations.queues.get("celery").waiting) == ([], 0)
 
 
 @pytest.mark.parametrize("way", ["delete", "purge"])

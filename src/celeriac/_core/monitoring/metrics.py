@@ -11,7 +11,7 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-_STATES = ("ready", "blocked", "delayed", "running", "dead", "parked")
+_STATES = ("ready", "blocked", "delayed", "timers", "running", "dead", "parked")
 
 
 def gauge(name: str, text: str, labels: Sequence[str], values: Mapping[Any, float]) -> Metric:

@@ -52,7 +52,8 @@ Examples:
 A waiting task is either ready or blocked.
 ready    could start now, and waits for a worker
 blocked  waits for a limit, for its turn or for the end of a pause
-delayed  waits for its ETA or its retry, or is a suspended durable task
+delayed  waits for its ETA or its retry
+timers   durable tasks that wait; see `celeriac workflows`
 running  is run by a worker, or claimed for its next free slot
 failed   raised an exception and is kept; see `celeriac failures`
 dead     a worker gave it up; see `celeriac failures --dead`

@@ -29,6 +29,7 @@ def queue_to_dict(stats: QueueStats) -> dict[str, Any]:
         "ready": depth.ready,
         "blocked": depth.blocked,
         "delayed": depth.delayed,
+        "timers": depth.timers,
         "running": depth.running,
         "dead": depth.dead,
         "parked": depth.parked,

@@ -64,11 +64,13 @@ def show_depths(display: Display, queues: Sequence[QueueStats]) -> None:
     """Print the message counts, the age and the rates of each queue, one row per queue. A ``~`` marks an estimate."""
     has_parked = any(stats.depth.parked for stats in queues)  # rare, and the table should fit 80 columns
     has_blocked = any(stats.depth.blocked for stats in queues)
+    has_timers = any(stats.depth.timers for stats in queues)
     rows = table(
         ("queue", False),
         ("ready", True),
         *([("blocked", True)] if has_blocked else ()),
         ("delayed", True),
+        *([("timers", True)] if has_timers else ()),
         ("running", True),
         ("failed", True),
         ("dead", True),
@@ -84,6 +86,7 @@ def show_depths(display: Display, queues: Sequence[QueueStats]) -> None:
             Text("~" * depth.is_estimate) + count(depth.ready),
             *([count(depth.blocked)] if has_blocked else ()),
             count(depth.delayed),
+            *([count(depth.timers)] if has_timers else ()),
             count(depth.running),
             count(depth.failed, "red"),
             count(depth.dead, "red"),

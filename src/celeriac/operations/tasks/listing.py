@@ -269,12 +269,8 @@ class TaskList:
             is_estimate = any(each.is_estimate for each in queues)
             return TaskCount(sum(each.ready + each.blocked for each in queues), "about" if is_estimate else "exact")
 
-        tasks = self._connections.app._celeriac.load_tasks().values()
-        may_have_timers = any(task._celeriac.policy.is_durable for task in tasks)
         delayed = sum(each.delayed for each in queues)
-        # The broker's count includes the timers of suspended durable tasks, which this tab leaves out. So the
-        # messages are read if there may be timers, and also if they are few enough to be counted exactly.
-        if may_have_timers or delayed <= COUNTED_MAX:
+        if delayed <= COUNTED_MAX:  # few enough to be read, and counted exactly
             return None
         return TaskCount(delayed, "about")
 

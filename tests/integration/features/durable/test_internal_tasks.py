@@ -69,17 +69,17 @@ def test_an_event_from_a_transaction_needs_no_other_pool_and_leaves_no_timer_in_
         worker = site.start_worker("-c", "1", "--http-port", "0")
         address = re.search(r"metrics at (http://[\d.:]+)", worker.output())[1]
 
-        def has_delayed(count):
+        def has_timers(count):
             metrics = httpx.get(f"{address}/metrics", trust_env=False, timeout=WAIT_S).text
-            return f'celeriac_queue_messages{{queue="celery",state="delayed"}} {count}.0' in metrics
+            return f'celeriac_queue_messages{{queue="celery",state="timers"}} {count}.0' in metrics
 
         site.send("occupy")
         eventually((tmp_path / "busy").exists)
         result = site.send("approval")
-        eventually(lambda: has_delayed(1))
+        eventually(lambda: has_timers(1))
         url = sa.make_url(postgres_url).set(drivername="postgresql+psycopg")
         with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
             result.notify("go", "yes", transaction=connection)
         assert result.get(timeout=WAIT_S) == "yes"
-        eventually(lambda: has_delayed(0))
+        eventually(lambda: has_timers(0))
         (tmp_path / "busy").unlink()

@@ -17,7 +17,7 @@ const OTHER = { label: "Other", tone: "muted", value: runsIn("REVOKED", "IGNORED
 const WAITING = { label: "Waiting", tone: "wait", value: (point) => point.waiting };
 
 function stat(label, href, value, note, tone) {
-  const shown = value === undefined ? "–" : number(value);
+  const shown = typeof value === "number" ? number(value) : (value ?? "–");
   return h("a.card.stat", { href }, h("span.key", { class: tone }, label), h("b", shown), h("span.faint.clip", note || "\u00a0"));
 }
 
@@ -28,6 +28,7 @@ function stats({ data: { activity, workers }, depths, hasDepths, info }) {
   const first = activity?.points.find((point) => total(point.runs));
   const rate = first && all / Math.max(activity.interval_s, activity.now - first.at);
   const of = (...fields) => (hasDepths ? sum(depths.flatMap((depth) => fields.map((field) => depth[field]))) : undefined);
+  const isDelayedEstimate = hasDepths && depths.some((depth) => depth.is_estimate && (depth.delayed || depth.timers));
   // Like its tab, the tile has the failures that are kept, however old they are. A broker that keeps none leaves only the runs.
   const failed = info.keeps_failures
     ? stat("Failed", url("tasks", { tab: "failed" }), of("failed", "dead"), all ? `kept; ${number(runs(FAILED))} in this period` : "kept for a retry", "bad")
@@ -38,7 +39,7 @@ function stats({ data: { activity, workers }, depths, hasDepths, info }) {
     failed,
     stat("Running", url("tasks", { tab: "running" }), of("running"), workers && count(workers.workers.length, "worker"), "busy"),
     stat("Waiting", url("tasks", { tab: "waiting" }), of("ready", "blocked"), of("blocked") ? `${number(of("blocked"))} of them blocked` : "for a worker", "wait"),
-    stat("Delayed", url("tasks", { tab: "delayed" }), of("delayed"), "or waiting workflows", "muted"),
+    stat("Delayed", url("tasks", { tab: "delayed" }), isDelayedEstimate ? `~${number(of("delayed"))}` : of("delayed"), "for an ETA or a retry", "muted"),
     stat("Dead letters", url("tasks", { tab: of("parked") && !of("dead") ? "parked" : "failed" }), of("dead", "parked"), hasDepths && `${number(of("parked"))} parked`, "warn"),
   );
 }

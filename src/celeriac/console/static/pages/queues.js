@@ -16,8 +16,8 @@ function status(page, depth) {
   return workers ? badge(count(workers, "worker"), "good") : badge("No worker", depth.ready ? "bad" : "muted");
 }
 
-function actions(page, { queue, paused, ready, blocked, delayed }) {
-  const queued = ready + blocked + delayed;
+function actions(page, { queue, paused, ready, blocked, delayed, timers }) {
+  const queued = ready + blocked + delayed + timers;
   const [label, path, done] = paused ? ["Resume", "queues/resume", "resumed"] : ["Pause", "queues/pause", "paused"];
   return h(
     "div.actions",
@@ -90,7 +90,7 @@ export const queues = {
     ];
     return [
       card(null, h("div.dense", table(columns, page.depths, (depth) => depth.queue))),
-      h("p.faint", "There are two kinds of waiting: ready tasks wait only for a worker, and blocked ones for a limit, their turn or the end of a pause. Delayed tasks wait for their ETA or a retry, and their number includes the durable tasks that wait. Running tasks include those that a worker has claimed for its next free slot."),
+      h("p.faint", "There are two kinds of waiting: ready tasks wait only for a worker, and blocked ones for a limit, their turn or the end of a pause. Delayed tasks wait for their ETA or a retry. Durable tasks that wait are under Workflows. Running tasks include those that a worker has claimed for its next free slot."),
       pausedTasks(page),
     ];
   },
@@ -190,7 +190,7 @@ export const queue = {
   render(page) {
     const { queue: name } = page.params;
     const { keys } = page.data;
-    const depth = page.depths.find((each) => each.queue === name) ?? { queue: name, ready: 0, blocked: 0, delayed: 0, running: 0 };
+    const depth = page.depths.find((each) => each.queue === name) ?? { queue: name, ready: 0, blocked: 0, delayed: 0, timers: 0, running: 0 };
     const facts = [
       ...Object.entries(COUNTS).map(([field, [title]]) => [title, countLink(depth, field)]),
       ...Object.entries(FIGURES).map(([title, show]) => [title, figure(page, name, show)]),
