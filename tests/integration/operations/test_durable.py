@@ -206,7 +206,7 @@ def test_each_unfinished_task_is_listed_once_with_its_wait(app, drain, capsys):
         ("woken", "a worker"),
         ("retry", "retry of the task"),
         ("call", "call labels"),
-        ("sleep", "sleep cooling off"),
+        ("sleep", 'the end of the sleep "cooling off"'),
         ("first", "event manager"),
         ("second", "event finance or rejected"),
     ]

@@ -133,6 +133,15 @@ def test_a_pause_names_the_tasks_whose_lanes_are_by_other_parameters(app, broker
     assert re.findall(r"the task (\S+) is not paused", capsys.readouterr().err) == ["plain", "by_user"]
 
 
+def test_a_pause_names_a_task_of_another_queue_only_if_a_call_of_it_waits_here(app, broker):
+    limits = [Limit("per tenant", max_concurrency=1, by="tenant")]
+    hook = app.task(name="hook", queue="hooks", fair_by="user", limits=limits, shared=False)(lambda tenant, user: None)
+    assert "hook" not in app.operations.queues.pause("celery", key="tenant=acme")
+
+    hook.apply_async(("acme", "ann"), queue="celery")
+    assert "hook" in app.operations.queues.pause("celery", key="tenant=acme")
+
+
 def test_a_search_asks_the_lane_and_counts_the_calls_that_it_cannot_read(app, broker, capsys):
     own = send(app, "acme")
     send(app, "globex")

@@ -6,7 +6,7 @@ from typing import Any
 
 from typing_extensions import assert_type
 
-from celeriac import AsyncResult, Celeriac, GroupResult, Signature, chain, group, signature
+from celeriac import AsyncResult, Celeriac, GroupResult, Signature, Task, chain, group, signature
 
 app = Celeriac("typing")
 
@@ -22,6 +22,17 @@ def text(x: int) -> str:
 
 
 # right
+
+
+@app.task(bind=True)
+def replaced_with_a_result(self: Task[Any, Any], x: int) -> int:
+    return self.replace(add.s(x))
+
+
+@app.task(bind=True)
+def replaced_without_a_result(self: Task[Any, Any]) -> None:
+    self.replace(add.s(1))
+
 
 assert_type(add.s(1), Signature[int])
 assert_type(add.si(1, y=2), Signature[int])

@@ -29,6 +29,14 @@ def test_a_queue_with_a_very_long_name_takes_one_line():
     assert "yyy..." in lines[3]
 
 
+def test_an_estimate_is_marked_on_the_numbers_and_not_on_a_dash():
+    out = io.StringIO()
+    unknown = dict.fromkeys(QueueStats.__struct_fields__[1:])
+    stats = QueueStats(QueueCounts("mail", delayed=30, is_estimate=True), **unknown)
+    show_depths(Display(Console(file=out, width=160), 0.0), [stats])
+    assert out.getvalue().splitlines()[1].split()[:3] == ["mail", "-", "~30"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("task_id", ["0b9c6a52-6f0e-4f43-9d0b-1f6f0c1d2e3f", "order-" + "7" * 90])
 def test_an_id_and_the_end_of_a_task_name_are_whole_at_every_width(task_id):

@@ -202,7 +202,7 @@ def test_a_called_task_has_a_row_of_its_own_only_after_its_caller_has_gone_on(ap
     assert [*rows_of(app)] == [caller.id]
     (row,) = rows_of(app, awaits="cooling off").values()
     (called_id,) = app.operations.tasks.journal(caller.id).wait.task_ids
-    assert (row.id, row.waits_for) == (caller.id, "sleep cooling off, in flow(what='slow undo')")
+    assert (row.id, row.waits_for) == (caller.id, """the end of the sleep "cooling off", in flow(what='slow undo')""")
     assert app.operations.tasks.describe(called_id).workflow_id == caller.id
 
     sandbox.advance(120)

@@ -65,6 +65,7 @@ oldest   how long the oldest ready task has waited
 in/s     tasks that arrive, and out/s those that leave, between two samples
 empty    the time until no task is ready, at these rates
 ?        not known
+~        an estimate
 """
 
 
@@ -358,7 +359,7 @@ def delete(
     everything: bool,
     bulk: BulkOptions,
 ) -> int:
-    """Delete waiting and delayed tasks of QUEUE. They and the rest of their workflows end as cancelled."""
+    """Delete waiting and delayed tasks of QUEUE. They and the steps that depend on them end as cancelled."""
     action = _open_queue(invocation, queue).queues.deleting(
         queue, _waiting_selection(ids, wanted, everything=everything)
     )

@@ -60,6 +60,11 @@ def count(number: int, style: str = "") -> Text:
     return Text(f"{number:,}", style=style) if number else Text("-", style="dim")
 
 
+def _estimated_count(number: int, *, is_estimate: bool) -> Text:
+    """Format a count, with ``~`` before an estimate. The dash for zero gets no mark."""
+    return Text("~") + count(number) if is_estimate and number else count(number)
+
+
 def show_depths(display: Display, queues: Sequence[QueueStats]) -> None:
     """Print the message counts, the age and the rates of each queue, one row per queue. A ``~`` marks an estimate."""
     has_parked = any(stats.depth.parked for stats in queues)  # rare, and the table should fit 80 columns
@@ -83,10 +88,10 @@ def show_depths(display: Display, queues: Sequence[QueueStats]) -> None:
         depth = stats.depth
         rows.add_row(
             Text(shorten(depth.queue)),
-            Text("~" * depth.is_estimate) + count(depth.ready),
-            *([count(depth.blocked)] if has_blocked else ()),
-            count(depth.delayed),
-            *([count(depth.timers)] if has_timers else ()),
+            _estimated_count(depth.ready, is_estimate=depth.is_estimate),
+            *([_estimated_count(depth.blocked, is_estimate=depth.is_estimate)] if has_blocked else ()),
+            _estimated_count(depth.delayed, is_estimate=depth.is_estimate),
+            *([_estimated_count(depth.timers, is_estimate=depth.is_estimate)] if has_timers else ()),
             count(depth.running),
             count(depth.failed, "red"),
             count(depth.dead, "red"),
@@ -151,7 +156,7 @@ def show_keys(display: Display, keys: Iterable[QueueKey]) -> None:
     """Print the keys under which the tasks of a queue wait, such as ``tenant=acme``, each with its first task."""
     rows = table(("key", False), ("waiting", True), ("first task", False), ("state", False), ("id", False))
     for each in keys:
-        cells = [Text(each.key), Text("~" * each.is_estimate) + count(each.waiting)]
+        cells = [Text(each.key), _estimated_count(each.waiting, is_estimate=each.is_estimate)]
         if first := each.first:
             state = "parked" if each.is_parked else _state(first, display.now)
             if each.paused_as is not None:

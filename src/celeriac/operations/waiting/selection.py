@@ -11,7 +11,7 @@ limit lane of its own. `celeriac._core.limits.lanes` has examples of the names.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -154,10 +154,13 @@ def _lane_key_names(policy: TaskPolicy) -> Sequence[str]:
     return key_names(policy) if policy.lane is None else policy.lane.names
 
 
-def tasks_outside(connections: Connections, queue: str, key: Mapping[str, str]) -> list[str]:
-    """Return the names of the tasks that a pause of this key does not stop, although they take its parameters.
+def tasks_outside(
+    connections: Connections, queue: str, key: Mapping[str, str], waiting_tasks: Container[str | None]
+) -> list[str]:
+    """Return the names of a queue's tasks that a pause of this key does not stop, although they take its parameters.
 
-    A search for the key can find their calls. But these calls wait in lanes by other parameters, or in none.
+    A search for the key can find their calls. But these calls wait in lanes by other parameters, or in none. A task
+    belongs to the queue if it may be routed there, or is among `waiting_tasks`, whose calls were seen there.
     """
     found = []
     for name, task in connections.app._celeriac.load_tasks().items():
@@ -166,7 +169,9 @@ def tasks_outside(connections: Connections, queue: str, key: Mapping[str, str]) 
             continue
         is_declared = key.keys() <= set(key_names(policy))
         is_taken = key.keys() <= task._celeriac.argument_names.parameters.keys()
-        if is_declared or (is_taken and task._celeriac.usual_queue() in {None, queue}):
+        if not (is_declared or is_taken):
+            continue
+        if name in waiting_tasks or task._celeriac.usual_queue() in {None, queue}:
             found.append(name)
     return found
 

@@ -13,7 +13,8 @@ const runsIn = (...states) => (point) => sum(states.map((state) => point.runs[st
 const SUCCEEDED = { label: "Succeeded", tone: "good", value: runsIn("SUCCESS") };
 const RETRIED = { label: "Retried", tone: "warn", value: runsIn("RETRY", "INTERRUPTED") };
 const FAILED = { label: "Failed", tone: "bad", value: runsIn("FAILURE") };
-const OTHER = { label: "Other", tone: "muted", value: runsIn("REVOKED", "IGNORED", "SUSPENDED") };
+const SUSPENDED = { label: "Suspended", tone: "wait", value: runsIn("SUSPENDED") };
+const CANCELLED = { label: "Cancelled or ignored", tone: "muted", value: runsIn("REVOKED", "IGNORED") };
 const WAITING = { label: "Waiting", tone: "wait", value: (point) => point.waiting };
 
 function stat(label, href, value, note, tone) {
@@ -31,7 +32,7 @@ function stats({ data: { activity, workers }, depths, hasDepths, info }) {
   const isDelayedEstimate = hasDepths && depths.some((depth) => depth.is_estimate && (depth.delayed || depth.timers));
   // Like its tab, the tile has the failures that are kept, however old they are. A broker that keeps none leaves only the runs.
   const failed = info.keeps_failures
-    ? stat("Failed", url("tasks", { tab: "failed" }), of("failed", "dead"), all ? `kept; ${number(runs(FAILED))} in this period` : "kept for a retry", "bad")
+    ? stat("Failed", url("tasks", { tab: "failed" }), of("failed", "dead"), "kept for a retry", "bad")
     : stat("Failed", url("tasks", { tab: "failed" }), runs(FAILED), all && `${number((runs(FAILED) / all) * 100)}% of all runs`, "bad");
   return h(
     "div.stats",
@@ -55,7 +56,7 @@ function charts({ points, interval_s: interval }, info) {
   const draw = (title, unit, series, options) =>
     card([title, h("span.faint", unit)], chart({ title, points, interval, series, ...options }), legend(series));
   return [
-    h("div.wide-chart", draw("Throughput", `runs per ${INTERVALS[interval]}`, [SUCCEEDED, RETRIED, FAILED, OTHER], { labels: 7 })),
+    h("div.wide-chart", draw("Throughput", `runs per ${INTERVALS[interval]}`, [SUCCEEDED, RETRIED, FAILED, SUSPENDED, CANCELLED], { labels: 7 })),
     h(
       "div.columns",
       draw("Failures", `per ${INTERVALS[interval]}`, [FAILED, RETRIED], { onPick }),
