@@ -27,6 +27,7 @@ from celeriac.operations import InvalidArgument, WaitingFilter
 from celeriac.operations.waiting import counts as queue_counts
 from celeriac.operations.waiting import queues
 from celeriac.result import diagnosis
+from celeriac.testing import start_worker
 from support.console import serving, shop_on
 from support.memory_app import drain, plain_environment
 from support.reruns import never_rerun
@@ -140,8 +141,8 @@ def test_one_tenant_is_found_and_its_tasks_are_moved_run_now_and_deleted(app, dr
     assert (waiting(app), app.AsyncResult(ready[2]).state) == (delayed[1:], "REVOKED")
 
 
-def start_durable_tasks(app: Celeriac, drain) -> list[str]:
-    """Leave the task ``backoff`` waiting for a retry, and ``sleep`` asleep. Return the list of the steps that begin."""
+def send_durable_tasks(app: Celeriac) -> list[str]:
+    """Send the task ``backoff``, whose step fails once, and ``sleep``. Return the list of the steps that begin."""
     begun: list[str] = []
 
     def register(name):
@@ -157,14 +158,14 @@ def start_durable_tasks(app: Celeriac, drain) -> list[str]:
 
     for name in ("backoff", "sleep"):
         onboard.apply_async((name,), task_id=name)
-    drain(app)
     return begun
 
 
 @pytest.mark.parametrize("url", ["sqlite", "redis"], indirect=True)
 @pytest.mark.parametrize("way", ["command with ids", "command for all", "console with ids", "console for all"])
 def test_run_now_ends_the_backoff_of_a_durable_step_and_no_sleep(app, drain, capsys, way):
-    begun = start_durable_tasks(app, drain)
+    begun = send_durable_tasks(app)
+    drain(app)
     ids = ["backoff", "sleep"] if way.endswith("ids") else []
 
     if way.startswith("command"):
@@ -206,7 +207,8 @@ def test_the_backoff_in_a_sealed_journal_is_ended_only_with_its_key(app, url, dr
             result_serializer="encrypted",
             accept_content=["encrypted"],
         )
-    begun = start_durable_tasks(app, drain)
+    begun = send_durable_tasks(app)
+    drain(app)
 
     with Celeriac("keyless", broker=url, backend=url, set_as_current=False) as keyless:
         report = keyless.operations.queues.running_now("celery", "backoff").run()
@@ -215,6 +217,28 @@ def test_the_backoff_in_a_sealed_journal_is_ended_only_with_its_key(app, url, dr
     assert app.operations.queues.running_now("celery", "backoff").run().count == 1
     assert [each.state for each in drain(app)] == ["SUCCESS"]
     assert begun == ["backoff", "backoff"]
+
+
+@on_sqlite
+def test_a_running_worker_retries_a_step_whose_backoff_was_ended(app):
+    begun = send_durable_tasks(app)
+    with start_worker(app, perform_ping_check=False):
+        eventually(lambda: app.operations.queues.running_now("celery", "backoff").run().count, WAIT_S)
+        app.AsyncResult("backoff").get(WAIT_S)
+    assert begun == ["backoff", "backoff"]
+
+
+def test_a_broker_that_cannot_end_a_backoff_offers_no_retry_now(tmp_path, capsys):
+    options = {"data_folder_in": str(tmp_path), "data_folder_out": str(tmp_path)}
+    backend = f"sqlite:///{tmp_path}/results.db"
+    with Celeriac(broker="filesystem://", broker_transport_options=options, backend=backend) as app:
+        send_durable_tasks(app)
+        with start_worker(app, perform_ping_check=False):
+            eventually(lambda: app.AsyncResult("backoff").state == "RETRY", WAIT_S)
+        assert app.operations.timelines.read("backoff").retrying.backoff_queue == ""
+
+        assert main(["queues", "run-now", "celery", "backoff"], app=app) == 69
+        assert "run now on the filesystem broker" in capsys.readouterr().err
 
 
 def test_running_all_now_leaves_the_retries_that_it_causes(app, monkeypatch):

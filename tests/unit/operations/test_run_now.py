@@ -41,8 +41,8 @@ def provider() -> Provider:
 @pytest.fixture
 def app(provider) -> Iterator[Celeriac]:
     with Celeriac("shop", set_as_current=False) as app:
-        once = app.task(name="once", shared=False)(lambda name: provider.ask(name))
-        patient = app.task(name="patient", shared=False, **RETRIES)(lambda name: provider.ask(name))
+        once = app.task(name="once", shared=False)(provider.ask)
+        patient = app.task(name="patient", shared=False, **RETRIES)(provider.ask)
 
         @app.task(name="flow", shared=False, durable=True, **RETRIES)
         def flow(what):
