@@ -50,7 +50,7 @@ class BulkOptions(Struct, frozen=True):
 
 
 bulk_options = stacked(
-    click.option("--dry-run", is_flag=True, help="Only count; change nothing."),
+    click.option("--dry-run", is_flag=True, help="Only show what is selected; change nothing."),
     click.option("-y", "--yes", "-f", "--force", "yes", is_flag=True, help="Do not ask for confirmation."),
     json_option,
     pass_group("bulk", BulkOptions),
