@@ -300,7 +300,11 @@ def test_an_id_that_was_not_seen_is_cancelled_with_a_warning(app, run):
 def test_a_filter_cancels_only_after_a_confirmation(app, run, tmp_path):
     ingest(app, "first", "second", "throttled")
 
-    assert run("cancel", "--all", "--dry-run").out == "Would cancel 3 workflows.\n"
+    heading, *rows, summary = run("cancel", "--all", "--dry-run").out.splitlines()
+    assert (heading, summary) == ("Selected:", "Would cancel 3 workflows.")
+    assert sorted(row.split() for row in rows) == [
+        [f"doc-{kind}", f"ingest(kind='{kind}')"] for kind in ("first", "second", "throttled")
+    ]
     assert "Cancel 2 workflows?" in run("cancel", "--awaits", "review", code=2).err
     assert run("cancel", "--task", "other").out == "Cancelled 0 workflows.\n"
     assert run("cancel", "--match", "kind=first", "--yes").out == "Cancelled 1 workflow.\n"

@@ -138,7 +138,7 @@ def test_an_open_workflow_is_listed_from_its_first_step_and_why_knows_when_waiti
     hanging = chain(hold, add).delay()
     becomes(
         lambda: {key: (each.state, each.name) for key, each in listed(shop).items()},
-        {hanging.id: ("RUNNING", "hold → add")},
+        {hanging.id: ("RUNNING", "hold")},
     )
 
     late = shop.signature("add", (1, 1), queue="nowhere")
@@ -191,13 +191,12 @@ def test_the_commands_and_the_console_show_the_same_workflows_and_runs(tmp_path,
         assert printed == served
         rest = json.loads(run("workflows", "--json", "--cursor", page["cursor"])[0])
         assert sorted(each["id"] for each in page["workflows"] + rest["workflows"]) == sorted(end.id for end in ends)
-        assert re.search(rf"{last} +add → total.* failed +1 of 3", run("workflows")[0])
+        assert re.search(rf"{last} +add\(1, 1\) +failed +1 of 3", run("workflows")[0])
         assert run("workflows", "--state", "running")[0] == "No running workflows.\n"
-        assert (
-            json.loads(run("workflows", last, "--json")[0]) == client.get("/api/workflow", params={"id": last}).json()
-        )
+        assert main(["workflows", last, "--json"], app=app) == 0
+        assert json.loads(capsys.readouterr().out) == client.get("/api/workflow", params={"id": last}).json()
         shown = run("workflows", last)[0]
-        assert shown.startswith("total: a workflow of 3 tasks\n")
+        assert shown.startswith("add(1, 1): a workflow of 3 tasks\n")
         assert shown.endswith(f" retry {step}\n")
         assert json.loads(run("why", last, "--json")[0])["failed_step"] == step
         assert run("task", last)[1].endswith(f" workflows {last}\n")
