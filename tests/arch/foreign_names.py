@@ -202,6 +202,7 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
     ],
     "utils/log.py": [Patch("logging:Logger", "parent")],
     "_core/wire/codec/annotations.py": [Private("typing:Final", "_name")],
+    "_core/wire/codec/shapes.py": [Private("enum:Enum", "_missing_ _value2member_map_")],
     "_core/wire/codec/forms.py": [
         Private("typing:NotRequired", "_name", when=PYTHON >= (3, 11)),
         Private("typing:Protocol", "_is_protocol"),

@@ -19,8 +19,9 @@ REFUSED_ON_PYPY = {
     "arguments.py: msgspec.json.schema",
     "arguments.py: msgspec.json.schema_components",
     "openapi.py: msgspec.json.schema_components",
+    "shapes.py: msgspec.inspect",
 }
-"""Only the gateway needs these, and it refuses to start there."""
+"""The gateway needs the schemas, and refuses to start there. Without `inspect`, a wait records only the name of its type."""
 
 # Importing a module creates its structs and decoders. A struct that nothing decodes may have any annotation.
 IMPORT_ALL = """

@@ -84,6 +84,28 @@ def row(page, name: str):
     return page.locator(".timeline li", has=page.get_by_text(name, exact=True))
 
 
+def test_the_form_shows_the_awaited_type_and_refuses_a_value_that_does_not_fit(shop, page, drain):
+    @shop.task(name="shop.count", durable=True, shared=False)
+    def count():
+        return durable.wait_for("sizes", list[int])
+
+    result = count.delay()
+    off_loop(drain, shop)
+    page.goto("#/workflows?state=suspended")
+    page.get_by_role("button", name="Send event").click()
+    expect(page.get_by_text("The task expects")).to_have_text("The task expects list[int]")
+    page.get_by_label("Value, as JSON").fill('["1"]')
+    page.keyboard.press("Enter")
+    expect(page.locator("dialog [role=status]")).to_contain_text("value[0] must be int, not a string")
+    look(page, "event-refused")
+    assert shop.operations.tasks.journal(result.id).events == []
+
+    page.get_by_label("Send anyway").check()
+    page.locator("dialog").get_by_role("button", name="Send event").click()
+    expect(page.locator(".toast.warn")).to_contain_text("It does not fit list[int]")
+    assert len(shop.operations.tasks.journal(result.id).events) == 1
+
+
 def test_a_suspended_task_shows_its_steps_and_is_notified(shop, page, drain):
     result = shop.tasks["shop.fulfil"].delay(7)
     off_loop(drain, shop)

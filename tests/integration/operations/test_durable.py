@@ -166,6 +166,39 @@ def test_the_command_sends_another_event_unless_it_has_a_key(app, drain, capsys)
     assert [event.name for event in app.operations.tasks.journal(result.id).events] == ["paid", "paid"]
 
 
+@on_sqlite
+def test_tools_without_the_code_refuse_a_value_that_does_not_fit_unless_forced(app, drain, capsys):
+    pytest.importorskip("msgspec.inspect", reason="the substitute for PyPy cannot describe types")
+
+    @app.task(name="count", durable=True, shared=False)
+    def count():
+        return durable.wait_for("sizes", list[int])
+
+    result = count.delay()
+    drain(app)
+    with Celeriac("tools", broker=app.conf.broker_url) as tools, serving(console_app(tools)) as client:
+        assert client.get(f"/api/task?id={result.id}").json()["durable"]["event_types"] == {"sizes": "list[int]"}
+        body = {"id": result.id, "name": "sizes", "value": ["1"]}
+        refusal = client.post("/api/task/notify", json=body)
+        assert (refusal.status_code, "value[0] must be int, not a string" in refusal.text) == (400, True)
+        assert main(["notify", result.id, "sizes", '["1"]'], app=tools) == 2
+        assert "--force" in capsys.readouterr().err
+        assert app.operations.tasks.journal(result.id).events == []
+
+        assert (
+            "does not fit list[int]" in client.post("/api/task/notify", json=body | {"force": True}).json()["warning"]
+        )
+        drain(app)
+        assert main(["notify", result.id, "sizes", '["1"]', "--force"], app=tools) == 0
+        assert "The task passes over it" in capsys.readouterr().err
+        drain(app)
+        assert [bool(event.refusal) for event in app.operations.tasks.journal(result.id).events] == [True, True]
+
+        assert main(["notify", result.id, "sizes", "[1]"], app=tools) == 0
+    drain(app)
+    assert result.get(timeout=WAIT_S) == [1]
+
+
 # ---------------------------------------------------------------- the list
 
 

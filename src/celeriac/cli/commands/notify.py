@@ -19,7 +19,8 @@ Examples:
   celeriac -A proj notify ID paid --key payment-4711    safe to repeat
 
 \b
-Exit code: 0 the task has the event; 1 it is unknown or over, or an event with this name and key was sent before.
+Exit code: 0 the task has the event; 1 it is unknown or over, or an event with this name and key was sent before;
+2 the value does not fit the type that the task waits for.
 """
 
 
@@ -28,9 +29,12 @@ Exit code: 0 the task has the event; 1 it is unknown or over, or an event with t
 @click.argument("name")
 @click.argument("value", metavar="[JSON]", required=False, type=JsonType(object, '\'"yes"\' or \'{"by": "ann"}\''))
 @click.option("--key", metavar="KEY", help="Do not send the event if one with this name and key was sent before.")
+@click.option("--force", is_flag=True, help="Also send a value that does not fit the type that the task waits for.")
 @click.option("--json", "wants_json", is_flag=True, help="Print a JSON object.")
 @click.pass_obj
-def notify(invocation: Invocation, /, task_id: str, name: str, value: Any, key: str | None, wants_json: bool) -> int:
+def notify(
+    invocation: Invocation, /, task_id: str, name: str, value: Any, key: str | None, force: bool, wants_json: bool
+) -> int:
     """Send the event NAME to the durable task ID, which receives the value from wait_for.
 
     The task keeps each event until a wait reads it, so without --key a second command sends a second event.
@@ -38,7 +42,8 @@ def notify(invocation: Invocation, /, task_id: str, name: str, value: Any, key: 
     with using_app(invocation) as app:
         load_tasks(app)  # to know which are durable
         before = app._celeriac.operations.tasks.journal(task_id)
-        is_accepted = app._celeriac.operations.tasks.notify(task_id, name, value, key=key)
+        warning = app._celeriac.operations.tasks.event_warning(task_id, name, value)
+        is_accepted = app._celeriac.operations.tasks.notify(task_id, name, value, key=key, force=force)
 
     if wants_json:
         click.echo(as_data.dump({"id": task_id, "name": name, "accepted": is_accepted}))
@@ -50,7 +55,9 @@ def notify(invocation: Invocation, /, task_id: str, name: str, value: Any, key: 
         click.echo(f"Not sent: the event {name!r} with the key {key!r} was sent before, or the task is over.")
 
     wait = before and before.wait
-    if is_accepted and wait and wait.events and name not in wait.events:
+    if is_accepted and warning:
+        notice(invocation, warning)
+    elif is_accepted and wait and wait.events and name not in wait.events:
         notice(invocation, f"The task keeps it for later. It now waits for {' or '.join(map(repr, wait.events))}.")
     elif is_accepted and wait and wait.kind == "sleep":
         notice(invocation, f"The task keeps it for later. An event does not end its sleep {wait.name!r}.")

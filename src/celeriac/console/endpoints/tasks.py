@@ -103,13 +103,17 @@ def terminate_and_keep(cluster: Cluster, id: Name) -> None:
 
 
 @action("task/notify")
-def notify(cluster: Cluster, id: Name, name: Name, value: Any = None, key: Name | None = None) -> dict[str, bool]:
+def notify(
+    cluster: Cluster, id: Name, name: Name, value: Any = None, key: Name | None = None, force: bool = False
+) -> dict[str, Any]:
     """Send an event to a durable task.
 
     `key` is an idempotency key. The event is not accepted if one with the same name and key was sent before, or if the
-    task has ended.
+    task has ended. `force` also sends a value that does not fit the awaited type, and the reply then has a warning.
     """
-    return {"accepted": cluster.operations.tasks.notify(id, name, value, key=key)}
+    tasks = cluster.operations.tasks
+    warning = tasks.event_warning(id, name, value)  # first, because the event ends the suspension
+    return {"accepted": tasks.notify(id, name, value, key=key, force=force), "warning": warning}
 
 
 def _durable_to_dict(task: TaskDetails) -> dict[str, Any] | None:
@@ -122,6 +126,7 @@ def _durable_to_dict(task: TaskDetails) -> dict[str, Any] | None:
     return {
         "step_count": len(journal.steps),
         "awaited_events": () if journal.wait is None else journal.wait.events,
+        "event_types": journal.event_types,
         "has_begun": journal.current_message is not None,  # set by the first run
         "end": journal.end,
         "is_in_workflow": journal.has_later_steps or is_in_group or task.parent_id is not None,

@@ -1,5 +1,6 @@
 // The buttons that change tasks and workflows. Most take the body of its request, and words such as " 3 selected" for its label.
 
+import { get } from "./api.js";
 import { bulkAction } from "./bulk.js";
 import { h } from "./dom.js";
 import { scopeOf, workflowScopeOf } from "./scope.js";
@@ -78,18 +79,39 @@ export const cancelWorkflowsButton = (page, body, which = "") =>
 // `crypto.randomUUID` is missing on pages that are served without TLS.
 const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
+/** The fields of the form for an event, with the type that the task expects of the event that is named. */
+function eventFields(id, events) {
+  const name = h("input", { name: "name", required: true, value: events[0] ?? "" });
+  const expected = h("p", { hidden: true });
+  const force = h("label.choice", h("input", { name: "force", type: "checkbox" }), "Send anyway if it does not fit");
+
+  const showTypes = ({ durable }) => {
+    const types = new Map(Object.entries(durable?.event_types ?? {}));
+    name.oninput = () => {
+      expected.replaceChildren("The task expects ", h("code", types.get(name.value)));
+      expected.hidden = force.hidden = !types.has(name.value);
+    };
+    name.oninput();
+  };
+  get("task", { id, members_max: 1 }).then(showTypes, () => {}); // the form also works without the type
+
+  return [
+    ["Name", [name, h("input", { name: "key", type: "hidden", value: randomKey() })]],
+    ["Value, as JSON", h("input", { name: "value", autofocus: events.length > 0 })],
+    expected,
+    force,
+  ];
+}
+
 /** The form for an event, which proposes the first of `events`. Each opening has its own key, so it sends one event however often it is submitted. */
 export const sendEventButton = (page, id, events) =>
   formAction(page, "Send event", {
     title: "Send an event",
-    fields: () => [
-      ["Name", [h("input", { name: "name", required: true, value: events[0] ?? "" }), h("input", { name: "key", type: "hidden", value: randomKey() })]],
-      ["Value, as JSON", h("input", { name: "value", autofocus: events.length > 0, placeholder: '{"by": "ann"}' })],
-    ],
+    fields: () => eventFields(id, events),
     path: "task/notify",
-    body: ({ name, value, key }) => ({ id, name, key, value: parseJson(value, "the value is", null) }),
-    done({ accepted }) {
+    body: ({ name, value, key, force }) => ({ id, name, key, force: Boolean(force), value: parseJson(value, "the value is", null) }),
+    done({ accepted, warning }) {
       if (!accepted) throw new Error("this event has already been sent, or the task is over");
-      return "The event was sent.";
+      return `The event was sent. ${warning}`.trim();
     },
   });
