@@ -305,6 +305,8 @@ def test_nothing_is_unpickled_even_if_the_app_accepts_pickle(tmp_path, scheme):
             api.get("workflow", id=first.id)
             api.get("task", id="searched-for-in-all-messages")
             api.post("task/revoke", id=first.id)
+            repeated = client.post("/api/task/revoke", json={"id": first.id})
+            assert (repeated.status_code, "changes nothing" in repeated.text) == (404, True)
     assert not trap.path.exists()
 
 

@@ -127,7 +127,8 @@ def set_limit(
     """Change what a limit allows, for one key or for all."""
     with _limits(invocation) as operations:
         key = _key(operations.get(name), values)
-        operations.set(name, key=key, rate=rate, max_concurrency=max_concurrency)
+        if not operations.set(name, key=key, rate=rate, max_concurrency=max_concurrency):
+            notice(invocation, "No change: these values were already set.")
         _show(invocation, [(operations.get(name), operations.use(name, key))])
         _say_when_calls_return(invocation)
 

@@ -24,8 +24,8 @@ def set_limit(
     key: str | list[str | None] | None = None,
 ) -> dict[str, Any]:
     """Change what a limit allows, for one key or for all. A `note` says when that reaches the calls that wait."""
-    cluster.operations.limits.set(name, rate=rate, max_concurrency=max_concurrency, key=key)
-    return {"note": describe_return_of_calls(cluster.operations.servers.broker_facts())}
+    has_changed = cluster.operations.limits.set(name, rate=rate, max_concurrency=max_concurrency, key=key)
+    return {"has_changed": has_changed, "note": describe_return_of_calls(cluster.operations.servers.broker_facts())}
 
 
 @action("limits/reset")

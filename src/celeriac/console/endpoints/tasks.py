@@ -93,6 +93,8 @@ def revoke(cluster: Cluster, id: Name, terminate: bool = False) -> dict[str, boo
     report = cluster.operations.workflows.cancelling(id).run()
     if id in report.skipped:
         raise NotFound("id", report.skipped[id])
+    if not report.count:
+        raise NotFound("id", "; ".join(report.warnings))
     return None
 
 

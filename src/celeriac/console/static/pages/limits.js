@@ -37,7 +37,8 @@ function change(page, limit, label, use, values) {
     max_concurrency: /^[0-9]+$/.test(form.most) ? Number(form.most) : form.most || null,
     key: values ? keyOf(limit.by.map((_, index) => form[`key${index}`])) : null,
   });
-  return formAction(page, label, { title: `${label}: ${limit.name}`, fields, path: "limits/set", body, done: withNote(`${limit.name} was changed.`) });
+  const done = (answer) => withNote(answer.has_changed ? `${limit.name} was changed.` : `No change: ${limit.name} already had these values.`)(answer);
+  return formAction(page, label, { title: `${label}: ${limit.name}`, fields, path: "limits/set", body, done });
 }
 
 function actions(page, limit, use) {
@@ -47,7 +48,7 @@ function actions(page, limit, use) {
   return h(
     "div.actions",
     change(page, limit, "Change", use, values),
-    use.is_overridden && action(page, "Reset", { path: "limits/reset", body, done: withNote(`${limit.name} was reset.`) }),
+    use.is_overridden && action(page, "Reset", { path: "limits/reset", body, done: (answer) => withNote(answer.was_set ? `${limit.name} was reset.` : `No change: ${limit.name} was already reset.`)(answer) }),
   );
 }
 
