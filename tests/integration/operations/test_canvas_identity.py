@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac import Celeriac, chain, chord, group
+from celeriac import Celeriac, chain, chord, durable, group
 from celeriac.cli import main
 from celeriac.operations import NotFound, WorkflowFilter
 from celeriac.testing.worker import start_worker
@@ -45,6 +45,10 @@ def make_app(folder: Path, done: list[tuple[str, str]]) -> Celeriac:
     @app.task(name="forward", shared=False, bind=True)
     def forward(self, tenant, name):
         return self.replace(app.signature(name, ("renamed",)))
+
+    @app.task(name="approve", shared=False, durable=True)
+    def approve(tenant):
+        durable.wait_for("approval")
 
     return app
 
@@ -166,8 +170,8 @@ def test_a_filter_cancels_the_canvases_that_began_with_its_arguments_and_no_othe
     own_ids = {ids[label] for label, (_, title, _) in cases.items() if "acme" in title}
     assert (set(report.subjects), report.count) == (own_ids, len(own_ids))
     assert report.subjects[ids["replaced"]] == "launch(tenant='acme'): 3 unfinished tasks"
-    assert ids["group"] in report.left_out
-    assert set(report.left_out) <= set(ids.values()) - own_ids
+    group_labels = [label for label, (_, title, _) in cases.items() if title.startswith("group of")]
+    assert set(report.left_out) == {each[label] for each in (ids, bystander_ids) for label in group_labels}
 
     done.clear()
     with working(app, "celery", "late"):
@@ -219,6 +223,46 @@ def test_without_the_history_a_filter_names_the_canvases_whose_first_call_is_not
     assert workflows.cancelling(found.id).preview().subjects == {
         found.id: "… → upload: all of its tasks that have not finished"
     }
+
+
+def test_a_task_that_has_replaced_itself_is_listed_and_cancelled_before_a_member_has_run(app, done):
+    app.conf.task_routes = {"measure": {"queue": "late"}}
+    result = app.signature("launch", ("acme",)).delay()
+    with working(app, "celery"):
+        becomes(lambda: titles(app, {"": result.id}, state="running"), {"": "launch(tenant='acme')"})
+
+    report = app.operations.workflows.cancelling(WorkflowFilter(search="tenant=acme")).run()
+    assert report.subjects == {result.id: "launch(tenant='acme'): 4 unfinished tasks"}
+    with working(app, "celery", "late"):
+        eventually(lambda: app.operations.queues.get("late").waiting == 0, WAIT_S)
+        becomes(lambda: rows_of(app), {})
+    assert done == []
+
+
+@pytest.mark.parametrize("task_history", [True, False], ids=["history", "no history"])
+def test_the_arguments_of_a_durable_step_select_it_only_if_no_other_canvas_ends_with_it(app, task_history):
+    def task(name, *args):
+        return app.signature(name, args, immutable=True)
+
+    shared = chord([task("approve", each) | task("export", each) for each in ("acme", "other")], task("finish")).delay()
+    first = (task("approve", "acme") | task("export")).delay()
+    member = group(task("approve", "acme"), task("approve", "other")).delay()
+    with working(app, "celery", task_history=task_history):
+        becomes(lambda: len(rows_of(app, state="suspended")), 5)
+
+    workflows = app.operations.workflows
+    report = workflows.cancelling(WorkflowFilter(state="suspended", search="tenant=acme")).preview()
+    assert set(report.subjects) == {first.parent.id, member[0].id}
+    assert [*report.left_out] == [shared.parent[0].parent.id]
+    assert workflows.cancelling(WorkflowFilter(awaits="approval")).preview().count == 5
+
+
+def test_a_second_cancellation_of_a_failed_canvas_says_that_it_changes_nothing(app):
+    result = (app.signature("export", ("broken",)) | app.signature("upload")).delay()
+    with working(app, "celery"):
+        becomes(lambda: [*rows_of(app, state="failed")], [result.id])
+
+    assert [app.operations.workflows.cancelling(result.id).run().count for _ in range(2)] == [1, 0]
 
 
 def test_a_task_that_is_replaced_by_one_task_is_no_canvas(app):

@@ -101,7 +101,7 @@ class WorkflowGraph(Struct, frozen=True):
     size: int = 0
     """The number of tasks in the canvas. It is the one that the history has, or else `total`."""
     is_size_exact: bool = True
-    """If not, the canvas has at least `size` tasks, because only a part of a long queue was read."""
+    """If not, the canvas has at least `size` tasks, because not all waiting messages could be read."""
     canvas_name: str = ""
     """The name of the whole canvas, as in `WorkflowSummary`. Empty without the history."""
     canvas_arguments: str | None = None
@@ -357,7 +357,9 @@ class _Collector:
             return
         for depth in admin.depth_up_to((), CountLimits.each(1)):
             has_messages = depth.ready or depth.delayed or depth.claimed
-            if has_messages and self._connections.broker().facts.admin_sees_all:
+            can_be_read = self._connections.broker().facts.admin_sees_all
+            self.is_cut_off |= bool(has_messages) and not can_be_read
+            if has_messages and can_be_read:
                 for state in ("delayed", "ready", "claimed"):
                     views = admin.peek(depth.queue, _MESSAGES_MAX, state)
                     self.is_cut_off |= len(views) >= _MESSAGES_MAX

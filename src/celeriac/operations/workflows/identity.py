@@ -30,8 +30,7 @@ class CanvasIdentity(Struct, frozen=True):
     tasks: Sequence[str]
     """The tasks in that name."""
     first_call: Message | ShownCall | None = None
-    is_start_known: bool = True
-    """If not, the canvas may have begun with a call that has other arguments than all that are known."""
+    """None if it began with a group, or if its start is not known."""
 
 
 def identity_of_record(record: WorkflowRecord) -> CanvasIdentity:
@@ -73,7 +72,7 @@ def _with_unknown_start(end_name: str, *, ends_in_group: bool) -> CanvasIdentity
         name = f"group of {end_name}"
     else:
         name = f"… → {end_name}"
-    return CanvasIdentity(name, tasks, is_start_known=False)
+    return CanvasIdentity(name, tasks)
 
 
 def _listed(*names: str) -> list[str]:

@@ -97,8 +97,8 @@ class WorkflowQuery:
         if match is Match.YES:
             row = replace(row, arguments=self.arguments_of(identity.first_call))
         asks_for_arguments = bool(self._calls.words.values) and self.selects(row, [*identity.tasks, *step.tasks])
-        may_match_at_start = asks_for_arguments and not identity.is_start_known
-        return replace(candidate, workflow=row, match=match, may_match_at_start=may_match_at_start)
+        may_have_arguments = asks_for_arguments and identity.first_call is None
+        return replace(candidate, workflow=row, match=match, may_have_arguments=may_have_arguments)
 
     def _found_by_step(self, row: WorkflowSummary, tasks: Collection[str], step: ShownStep) -> WorkflowSummary:
         needs_arguments = self.compare(row, tasks, None) is not Match.YES

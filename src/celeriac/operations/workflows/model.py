@@ -81,7 +81,8 @@ class WorkflowSummary(Struct, frozen=True, kw_only=True):
     found_by: str = ""
     """Another task of it, such as ``shop.mail(tenant='acme')``, if the filter has not matched its own name and arguments.
 
-    A cancellation by that filter leaves it out.
+    A cancellation by that filter leaves it out. A durable task has its own call here if it is a step of a canvas that it
+    has not begun, because its cancellation would end the later steps too.
     """
     is_found_by_member: bool = False
     """Whether that task is a member of a group or of a call. A retry by that filter then leaves it out too."""
@@ -106,7 +107,7 @@ class WorkflowPage(Struct, frozen=True, kw_only=True):
     unreadable: int = 0
     """How many more workflows may match, although the search cannot tell."""
     unknown_ids: Sequence[str] = ()
-    """The canvases that may have the wanted arguments, because the call that has begun them is not known."""
+    """The canvases that may have the wanted arguments, because they have no known first call that says otherwise."""
     notes: Sequence[str] = ()
     """Sentences that say what the list cannot show, and how to turn that on."""
 
@@ -123,5 +124,5 @@ class Candidate(Struct, frozen=True):
     match: Match = Match.NO
     journal: Journal | None = None
     """That of an open durable task."""
-    may_match_at_start: bool = False
+    may_have_arguments: bool = False
     """Whether it belongs into `WorkflowPage.unknown_ids`, unless it matches."""
