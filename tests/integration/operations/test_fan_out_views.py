@@ -60,7 +60,7 @@ def test_the_commands_show_how_many_members_have_ended(shop, capsys):
     with working(shop):
         eventually(lambda: {result.progress() for result in results} == {Progress(1, 2)}, WAIT_S)
     task_id = results[0].id
-    assert sorted(each.name for each in shop.operations.workflows.list().workflows) == ["add", "add", "calls"]
+    assert sorted(each.name for each in shop.operations.workflows.list().workflows) == ["calls", "replaces", "replaces"]
     for command in ("task", "result"):
         main([command, task_id], app=shop)
         assert "50%  1/2" in "".join(capsys.readouterr())
