@@ -38,8 +38,9 @@ failed     has failed, and is listed for as long as its failure is kept
 running    is run by a worker, or waits for a call, a limit, a retry or a worker
 suspended  waits for an event or a time
 succeeded  is listed only with --state succeeded
+cancelled  is listed only with --state cancelled
 
-Open chains, groups and chords, and workflows that have succeeded, need the task history.
+Open chains, groups and chords, and workflows that have succeeded or were cancelled, need the task history.
 
 `celeriac retry ID` resumes a workflow, `celeriac cancel ID` cancels it, and `celeriac notify` sends it an event.
 
@@ -50,7 +51,7 @@ Exit code: 0, or 1 if nothing is known about ID.
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="[ID]", required=False)
-@filter_options("failed", "running", "suspended", "succeeded")
+@filter_options("failed", "running", "suspended", "succeeded", "cancelled")
 @limit_option(50)
 @click.option("--cursor", metavar="CURSOR", help="Continue after an earlier page.")
 @click.option("--dismiss", is_flag=True, help="Remove the canvas ID from the list, if no failure of it is kept.")

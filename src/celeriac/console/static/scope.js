@@ -11,7 +11,7 @@ const CHANGING_TABS = {
 };
 
 /** The labels of the tabs of workflows, by the state in their filter. */
-export const WORKFLOW_TABS = { "": "Open and failed", failed: "Failed", running: "Running", suspended: "Suspended", succeeded: "Succeeded" };
+export const WORKFLOW_TABS = { "": "Open and failed", failed: "Failed", running: "Running", suspended: "Suspended", succeeded: "Succeeded", cancelled: "Cancelled" };
 
 const facts = (fields) => h("dl.facts", Object.entries(fields).map(([name, value]) => value && h("div", h("dt", name), h("dd", value))));
 

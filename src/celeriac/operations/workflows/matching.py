@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.message import Message
-from celeriac._core.model.states import FAILURE, SUCCESS, SUSPENDED
+from celeriac._core.model.states import FAILURE, REVOKED, SUCCESS, SUSPENDED
 from celeriac._core.monitoring.search import Match
 from celeriac._core.monitoring.shown_calls import ShownCall
 from celeriac.operations.connections import Connections
@@ -18,7 +18,7 @@ from celeriac.operations.messages import describe_message
 from celeriac.operations.state_words import DEAD, PARKED, RUNNING
 from celeriac.operations.waiting.selection import CallMatcher
 from celeriac.operations.workflows.identity import CanvasIdentity
-from celeriac.operations.workflows.model import Candidate, WorkflowFilter, WorkflowSummary, WorkflowTab
+from celeriac.operations.workflows.model import ENDED_TABS, Candidate, WorkflowFilter, WorkflowSummary, WorkflowTab
 
 _STATES: dict[WorkflowTab | None, frozenset[str]] = {
     None: frozenset({FAILURE, DEAD, RUNNING, PARKED, SUSPENDED}),
@@ -26,6 +26,7 @@ _STATES: dict[WorkflowTab | None, frozenset[str]] = {
     "running": frozenset({RUNNING, PARKED}),
     "suspended": frozenset({SUSPENDED}),
     "succeeded": frozenset({SUCCESS}),
+    "cancelled": frozenset({REVOKED}),
 }
 
 
@@ -50,10 +51,8 @@ class WorkflowQuery:
                 raise InvalidArgument(name, "it is empty; give a value or leave it out")
         if wanted.state not in _STATES:
             raise InvalidArgument("state", f"expected {', '.join(get_args(WorkflowTab))} or None, not {wanted.state!r}")
-        if wanted.awaits is not None and wanted.state in {"failed", "succeeded"}:
-            raise InvalidArgument(
-                "awaits", f"a workflow that has {wanted.state} waits for nothing; leave out the state"
-            )
+        if wanted.awaits is not None and wanted.state in {"failed", *ENDED_TABS}:
+            raise InvalidArgument("awaits", f"a {wanted.state} workflow waits for nothing; leave out the state")
 
         self.wanted = wanted
         self.states = _STATES[wanted.state]

@@ -11,8 +11,9 @@ from celeriac._core.model.runs.progress import Progress
 from celeriac._core.monitoring.search import Match
 from celeriac._features.durable.rules import Journal
 
-WorkflowTab = Literal["failed", "running", "suspended", "succeeded"]
+WorkflowTab = Literal["failed", "running", "suspended", "succeeded", "cancelled"]
 """The states by which workflows can be selected. A parked durable task is among the running ones."""
+ENDED_TABS = frozenset({"succeeded", "cancelled"})
 
 
 class WorkflowFilter(Struct, frozen=True, kw_only=True):
@@ -54,7 +55,7 @@ class WorkflowSummary(Struct, frozen=True, kw_only=True):
     arguments: str | None = None
     """Those of that call, such as ``order=7``. None if they are not known, or if the canvas began with a group."""
     state: str
-    """RUNNING, SUSPENDED, PARKED, FAILURE, DEAD or SUCCESS, as in `TaskDetails`."""
+    """RUNNING, SUSPENDED, PARKED, FAILURE, DEAD, SUCCESS or REVOKED, as in `TaskDetails`."""
     started_at: float | None = None
     ended_at: float | None = None
     progress: Progress | None = None

@@ -12,7 +12,8 @@ const FAILED_STATES = ["FAILURE", "DEAD"];
 
 /** The state of the open tab, or "" for the tab of all open and failed workflows. */
 const stateOf = ({ params: { state } }) => (Object.hasOwn(WORKFLOW_TABS, state) ? state : "");
-const canWait = (state) => !["failed", "succeeded"].includes(state);
+const hasEnded = (state) => ["succeeded", "cancelled"].includes(state);
+const canWait = (state) => state !== "failed" && !hasEnded(state);
 
 /** The filter of the tab with a state, as the endpoints take it. */
 const matchOf = ({ params: { task, search, awaits } }, state) => given({ state, task, search, awaits: canWait(state) && awaits });
@@ -62,7 +63,7 @@ function rowButtons(page, { id, kind, state, events, recipient_id: recipientId, 
     canRetry && retryWorkflowsButton(page, { ids: [id] }),
     canDismiss && action(page, "Dismiss", { path: "workflows/dismiss", body: { id }, done: () => "The workflow was dismissed." }),
     hasGivenUp && deleteButton(page, { ids: [id] }),
-    state !== "SUCCESS" && canCancel && !isCancelled && !canDismiss && cancelWorkflowsButton(page, { ids: [id] }),
+    !hasEnded(stateOf(page)) && canCancel && !isCancelled && !canDismiss && cancelWorkflowsButton(page, { ids: [id] }),
   ];
   return found.some(Boolean) && h("div.actions", found);
 }
@@ -71,7 +72,7 @@ function rowButtons(page, { id, kind, state, events, recipient_id: recipientId, 
 const columns = (page, rows) => [
   { title: "State", class: "state-and-progress", width: 124, cell: ({ state, progress }) => [stateBadge(state), progress && progressBar(progress, "")] },
   { title: "Workflow", cell: (workflow) => [taskCell(workflow), h("div.id.mono.faint.clip", workflow.id), foundByLine(workflow)] },
-  stateOf(page) !== "succeeded" && { title: "Wait or error", cell: statusCell },
+  stateOf(page) !== "succeeded" && { title: stateOf(page) === "cancelled" ? "Undos" : "Wait or error", cell: statusCell },
   { title: "Started", class: "number", width: 108, cell: (workflow) => time(workflow.started_at) },
   stateOf(page) === "succeeded" && { title: "Ended", class: "number", width: 116, cell: (workflow) => time(workflow.ended_at) },
   rows.some((row) => rowButtons(page, row)) && { title: "", width: rows.some((row) => row.recipient_id) ? 196 : 160, cell: (workflow) => rowButtons(page, workflow) },
@@ -80,7 +81,7 @@ const columns = (page, rows) => [
 /** The buttons for the checked `rows`, or for all that match if that is null. Retry leaves out those that have not failed. */
 function listButtons(page, rows, which) {
   const state = stateOf(page);
-  if (state === "succeeded") return [];
+  if (hasEnded(state)) return [];
 
   if (rows) {
     const idsOf = (some) => ({ ids: some.map(({ id }) => id) });
