@@ -377,6 +377,21 @@ def test_the_list_says_that_failures_are_not_kept(app, sandbox):
     assert any("task_keep_failures = True" in note for note in app.operations.workflows.list().notes)
 
 
+def test_a_note_appears_only_where_it_applies(app, sandbox, work, flow):
+    def has_note(words, **wanted):
+        return any(words in note for note in app.operations.workflows.list(WorkflowFilter(**wanted)).notes)
+
+    flow("time").delay()
+    sandbox.drain()
+    assert not has_note("no worker has started")
+
+    work().apply_async(countdown=DAY_S)
+    states = [None, "failed", "running", "suspended", "succeeded", "cancelled"]
+    assert [state for state in states if has_note("no worker has started", state=state)] == [None, "running"]
+    assert [state for state in states if not has_note("--task-history", state=state)] == ["failed", "suspended"]
+    assert not has_note("", awaits="approval")
+
+
 def test_cancelling_a_canvas_ends_its_failed_durable_step(app, sandbox, work, flow):
     last = (flow("fail") | work()).delay()
     sandbox.drain()
