@@ -117,7 +117,7 @@ def test_three_workflows_among_300_are_repaired_from_the_overview_by_keyboard(do
     open_overview(page)
     press(page, links.get_by_role("link", name="Failed"))
     expect(page.locator("tbody tr")).to_contain_text(["ValueError: the page is unreadable"])
-    expect(page.get_by_role("link", name="documents.extract(document='doc-bad', page=2)")).to_be_visible()
+    expect(page.get_by_role("link", name="extract(document='doc-bad', page=2)")).to_be_visible()
     unreadable.unlink()
     press(page, row(page, failed.id).get_by_role("button", name="Retry"))
     expect(page.locator(".toast")).to_have_text("Retried 1 workflow.")
@@ -160,7 +160,7 @@ def test_three_workflows_among_300_are_repaired_from_the_overview_by_keyboard(do
     expect(row(page, stuck.id)).to_contain_text("2 of 3")
     look(page, "running")
     throttled.unlink()
-    press(page, page.get_by_role("link", name="documents.extract(document='doc-slow', page=2)"))
+    press(page, page.get_by_role("link", name="extract(document='doc-slow', page=2)"))
     press(page, page.locator(".failure").get_by_role("button", name="Retry now"))
     assert stuck.get(timeout=WAIT_S) == [1, 2, 3]
 
@@ -227,6 +227,29 @@ def test_a_failed_chain_is_listed_without_the_history_and_cancelled_on_its_page(
     expect(page.locator(".heading .badge")).to_have_text("Cancelled")
     page.goto("#/workflows")
     expect(page.get_by_text("No open or failed workflows")).to_be_visible()
+
+
+def test_twelve_rows_fit_on_a_laptop_and_the_focus_survives_an_action(documents, shop, page):
+    documents.start_worker("-c", "2")
+    (documents.folder / "doc-bad.unreadable").touch()
+    extract = shop.tasks["documents.extract"]
+    for number in range(6):
+        (extract.si("doc-bad", 2) | extract.si("doc-bad", 3)).delay()
+        send(shop, "sign", f"doc-{number}")
+    await_count(shop, "failed", 6)
+    await_count(shop, "suspended", 6)
+    rows = page.locator("tbody tr")
+
+    page.goto("#/workflows")
+    expect(rows.locator("a.name")).to_have_text(["extract"] * 6 + ["sign"] * 6)
+    look(page, "twelve")
+    expect(rows.last).to_be_in_viewport(ratio=1)
+
+    following_id = rows.nth(8).get_attribute("data-key")
+    press(page, rows.nth(7).get_by_role("button", name="Cancel"))
+    confirm(page, "Cancel")
+    expect(rows).to_have_count(11)
+    expect(row(page, following_id).locator("a.name")).to_be_focused()
 
 
 def test_the_list_is_paged_and_searched_further_and_a_row_keeps_its_focus(documents, shop, page, monkeypatch):

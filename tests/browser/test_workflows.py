@@ -41,13 +41,13 @@ def test_a_failed_workflow_is_found_retried_and_leaves_the_list(page, shop, tmp_
     header = [add, shop.signature("reviewed", (str(stock),), immutable=True), add]
     order = chain(add, chord(header, add), shop.signature("hold", (str(gate),), immutable=True)).delay()
     members = group(add, shop.signature("add", (2, 2), queue="nowhere")).delay()
-    row = page.locator("tbody tr", has_text="add → hold")
+    row = page.locator("tbody tr", has_text=order.id)
     expect(row).to_contain_text("FileNotFoundError")
     expect(row).to_contain_text("3 of 6")
     expect(page.locator("tbody tr", has_text="Running")).to_contain_text("1 of 2")
     check_widths(page, "workflows")
 
-    row.get_by_role("link", name="add → hold").click()
+    row.get_by_role("link", name="add", exact=True).click()
     expect(page.locator(".heading")).to_contain_text(order.id)
     expect(page.locator(".heading h2")).to_have_text("hold")
     expect(page.locator(".node[data-failed]")).to_contain_text("reviewed")

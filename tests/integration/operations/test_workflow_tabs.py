@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from celeriac import Celeriac, chord, group
+from celeriac import Celeriac, Limit, chord, group
 from celeriac.operations import InvalidArgument, WorkflowFilter
 from celeriac.testing.worker import start_worker
 from support.apps.workflow_jobs import make_app
@@ -57,6 +57,26 @@ def test_each_cancelled_workflow_has_one_row(app):
         ids[0]: "flow(what='event', key='acme')",
         ids[3]: "work(what='', key='acme')",
     }
+
+
+def test_a_row_names_the_pause_or_the_limit_that_holds_it(app):
+    work, outer = (app.tasks[name].si for name in ("work", "outer"))
+    limited = app.task(name="limited", shared=False, limits=[Limit("api", rate="1/d")])(lambda: None).si
+    paused = app.task(name="paused", shared=False)(lambda: None).si
+    app.operations.queues.pause("mail")
+    app.operations.queues.pause_task("paused")
+    holds = [
+        (work() | work().set(queue="mail") | work(), "the pause of the queue 'mail'"),
+        (outer(work().set(queue="mail")), "the pause of the queue 'mail'"),
+        (work() | paused(), "the pause of the task 'paused'"),
+        (group(limited() for _ in range(3)), "the limit 'api' (1/d)"),
+        (work() | work().set(queue="nowhere"), ""),
+        (work() | work().set(countdown=3600), ""),
+    ]
+
+    with start_worker(app, perform_ping_check=False):
+        expected = {workflow.delay().id: hold for workflow, hold in holds}
+        eventually(lambda: {row.id: row.held_by for row in rows_of(app).values()} == expected, WAIT_S)
 
 
 @pytest.mark.parametrize("state", ["succeeded", "cancelled"])

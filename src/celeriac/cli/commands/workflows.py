@@ -146,7 +146,8 @@ def _show_rows(invocation: Invocation, listed: Sequence[WorkflowSummary]) -> Non
     for each in listed:
         state = state_word(each.state)
         found_by = each.found_by and f"found by {one_line(each.found_by, _ARGUMENTS_CHARS_MAX)}"
-        remarks = (_wait_of(each, now), _error_of(each), *_undos_of(each), found_by)
+        held_by = each.held_by and f"held by {one_line(each.held_by)}"
+        remarks = (_wait_of(each, now), held_by, _error_of(each), *_undos_of(each), found_by)
         rows.add_row(
             Text(one_line(each.id), no_wrap=True),
             Text(_title_of(each.name, each.arguments)),

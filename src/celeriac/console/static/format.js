@@ -9,6 +9,18 @@ export const sum = (values) => values.reduce((total, value) => total + (value ??
 export const number = (value) => value.toLocaleString("en", { maximumFractionDigits: value < 100 ? 1 : 0 });
 export const compact = (value) => COMPACT.format(value);
 export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
+
+/** Return a function that leaves the module that all `taskNames` share, such as "shop.tasks.", out of the names in a text. */
+export function withoutSharedModule(taskNames) {
+  const modules = taskNames[0]?.split(".").slice(0, -1) ?? [];
+  const prefix = () => `${modules.join(".")}.`;
+  while (modules.length && !taskNames.every((name) => name.startsWith(prefix()))) modules.pop();
+
+  // The arguments of a call are data, so the text is changed only up to their parenthesis.
+  const shorten = (word) => (modules.length && word.startsWith(prefix()) ? word.slice(prefix().length) : word);
+  return (text) => text.replace(/^[^(]*/, (names) => names.split(" ").map(shorten).join(" "));
+}
+
 export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1) + (text.endsWith(".") ? "" : ".");
 
 /** A runtime: "0.4 ms", "1.25 s", "3m 20s". */

@@ -8,6 +8,7 @@
 import { get } from "./api.js";
 import { unfinishedNotices } from "./bulk.js";
 import { h, update } from "./dom.js";
+import { restoreFocus, watchFocus } from "./focus.js";
 import { compact, sentence, sum } from "./format.js";
 import limits from "./pages/limits.js";
 import overview from "./pages/overview.js";
@@ -103,6 +104,7 @@ function draw() {
   if (!first || data[first] || (errors[first] && view.showsErrors)) content = view.render(page);
   else if (errors[first]) content = card(null, empty("This page is not available", sentence(errors[first].message)));
   update(byId("page"), h("div.stack", { "data-key": url(page.name, { id: page.params.id }) }, content));
+  restoreFocus(byId("page"));
   view.onDrawn?.(page);
 }
 
@@ -155,6 +157,7 @@ async function start() {
     update(byId("page"), card(null, empty("The console cannot start", sentence(error.message))));
     return;
   }
+  watchFocus(byId("page"));
   addEventListener("hashchange", open);
   open();
   setInterval(() => {

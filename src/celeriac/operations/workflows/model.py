@@ -62,6 +62,8 @@ class WorkflowSummary(Struct, frozen=True, kw_only=True):
     """What it has reported, or else how many members of its present call, or tasks of its canvas, have ended."""
     waits_for: str = ""
     """A few words, such as ``event approved or rejected``."""
+    held_by: str = ""
+    """The pause or the limit that holds one of its tasks, such as ``the pause of the queue 'mail'``, if one was seen."""
     until_at: float | None = None
     """The deadline of that wait, or the time of its retry."""
     events: Sequence[str] = ()

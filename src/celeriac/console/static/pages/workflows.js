@@ -3,10 +3,10 @@
 import { cancelWorkflowsButton, deleteButton, retryWorkflowsButton, sendEventButton } from "../actions.js";
 import { unreadableNotice } from "../bulk.js";
 import { h } from "../dom.js";
-import { count, dateTime, sentence } from "../format.js";
+import { count, dateTime, sentence, withoutSharedModule } from "../format.js";
 import { filter, given, listCard, PAGE_SIZE, pager, searchFields } from "../list.js";
 import { WORKFLOW_TABS } from "../scope.js";
-import { action, card, empty, filterBox, progressBar, stateBadge, tabs, taskCell, time, url } from "../widgets.js";
+import { action, card, empty, filterBox, progressBar, stateBadge, tabs, time, url } from "../widgets.js";
 
 const FAILED_STATES = ["FAILURE", "DEAD"];
 
@@ -34,24 +34,29 @@ function stateTabs(page) {
   return h("div.toolbar", tabs(Object.entries(WORKFLOW_TABS).map(link)));
 }
 
-function errorLines({ state, error: { text, task_id: id, call, other_count: others } }) {
+function errorLines({ state, error: { text, task_id: id, call, other_count: others } }, shorten) {
   const hasFailed = FAILED_STATES.includes(state);
   return [
-    h("div.mono.two-lines.toned", { class: hasFailed ? "bad" : "warn", title: text }, !hasFailed && "Retrying after ", text),
-    call && h("div.faint.two-lines", "in ", h("a.mono", { href: url("task", { id }), title: call }, call), others > 0 && ` and ${count(others, "other task")}`),
+    h("div.mono.clip.toned", { class: hasFailed ? "bad" : "warn", title: text }, !hasFailed && "Retrying after ", text),
+    call && h("div.faint.clip", others > 0 ? `in ${count(others + 1, "task")}, such as ` : "in ", h("a.mono", { href: url("task", { id }), title: call }, shorten(call))),
   ];
 }
 
 const undoLine = (label, names) => names.length > 0 && h("div.faint.two-lines", { title: names.join(", ") }, `${label} ${names.join(", ")}`);
 
-const foundByLine = ({ found_by: call }) => call && h("div.faint.two-lines", { title: call }, "Found by ", h("span.mono", call));
+const nameCell = ({ id, name, arguments: text, found_by: call }, shorten) => [
+  h("div.name-and-id", h("a.name", { href: url("task", { id }), title: name }, shorten(name) || id), h("span.id.mono.faint.clip", { title: id }, id)),
+  text && h("div.mono.faint.clip", { title: text }, text),
+  call && h("div.faint.two-lines", { title: call }, "Found by ", h("span.mono", shorten(call))),
+];
 
-const statusCell = (workflow) => [
+const statusCell = (workflow, shorten) => [
   workflow.is_cancelled && h("div", "Cancelled, and about to end"),
   workflow.has_given_up && h("div", "Has given up"),
   workflow.waits_for && h("div.two-lines", `Waits for ${workflow.waits_for}`),
+  workflow.held_by && h("div.two-lines.toned.warn", { title: workflow.held_by }, `Held by ${workflow.held_by}`),
   workflow.until_at && h("div.faint", `until ${dateTime(workflow.until_at)}`),
-  workflow.error && errorLines(workflow),
+  workflow.error && errorLines(workflow, shorten),
   undoLine("Owes the undo of", workflow.owed_undos),
   undoLine("Has undone", workflow.done_undos),
 ];
@@ -69,10 +74,10 @@ function rowButtons(page, { id, kind, state, events, recipient_id: recipientId, 
 }
 
 /** The columns. Those that would be empty in every row leave their room to the others. */
-const columns = (page, rows) => [
-  { title: "State", class: "state-and-progress", width: 124, cell: ({ state, progress }) => [stateBadge(state), progress && progressBar(progress, "")] },
-  { title: "Workflow", cell: (workflow) => [taskCell(workflow), h("div.id.mono.faint.clip", workflow.id), foundByLine(workflow)] },
-  stateOf(page) !== "succeeded" && { title: stateOf(page) === "cancelled" ? "Undos" : "Wait or error", cell: statusCell },
+const columns = (page, rows, shorten) => [
+  { title: "State", class: "state-and-progress", width: 136, cell: ({ state, progress }) => [stateBadge(state), progress && progressBar(progress, "")] },
+  { title: "Workflow", cell: (workflow) => nameCell(workflow, shorten) },
+  stateOf(page) !== "succeeded" && { title: stateOf(page) === "cancelled" ? "Undos" : "Wait or error", cell: (workflow) => statusCell(workflow, shorten) },
   { title: "Started", class: "number", width: 108, cell: (workflow) => time(workflow.started_at) },
   stateOf(page) === "succeeded" && { title: "Ended", class: "number", width: 116, cell: (workflow) => time(workflow.ended_at) },
   rows.some((row) => rowButtons(page, row)) && { title: "", width: rows.some((row) => row.recipient_id) ? 196 : 160, cell: (workflow) => rowButtons(page, workflow) },
@@ -109,7 +114,7 @@ function list(page) {
     listCard(page, {
       title: `${WORKFLOW_TABS[stateOf(page)]} workflows`,
       noun: "workflow",
-      columns: columns(page, rows),
+      columns: columns(page, rows, withoutSharedModule(page.info.task_names)),
       rows,
       whenEmpty: nothingFound(page),
       actions: (checked, which) => listButtons(page, checked, which),
@@ -131,6 +136,6 @@ export default {
   render: (page) => [
     searchBar(page),
     stateTabs(page),
-    page.data.list ? list(page) : card(null, empty("These workflows cannot be listed", sentence(page.errors.list.message))),
+    page.data.list ? h("div.stack.workflows", list(page)) : card(null, empty("These workflows cannot be listed", sentence(page.errors.list.message))),
   ],
 };
