@@ -196,6 +196,7 @@ WORKFLOW_PAGES = {
     "Workflows, running": partial(workflow_page, state="running"),
     "Workflows, suspended": partial(workflow_page, state="suspended"),
     "Workflows, succeeded": partial(workflow_page, state="succeeded"),
+    "Workflows, cancelled": partial(workflow_page, state="cancelled"),
     "Workflows, by name": partial(workflow_page, task="shop.review"),
     "Workflows, by name, no match": partial(workflow_page, task="shop.nothing"),
     "Workflows, by event": partial(workflow_page, awaits="approved"),

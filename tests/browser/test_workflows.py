@@ -67,6 +67,13 @@ def test_a_failed_workflow_is_found_retried_and_leaves_the_list(page, shop, tmp_
     expect(page.locator(".node")).to_have_count(2)
     check_widths(page, "group")
 
+    shop.operations.workflows.cancelling(members.id).run()
+    page.goto("#/workflows")
+    page.get_by_role("link", name="Cancelled 1").click()
+    expect(page.locator("tbody tr")).to_contain_text([members.id])
+    expect(page.locator("#page :is(button, [type=checkbox])")).to_have_count(0)
+    check_widths(page, "cancelled")
+
 
 def test_the_graph_shows_whole_names_in_columns_that_fit_them(page, shop):
     names = ["documents.tasks.thumbnail", "customer_accounts.billing.tasks.send_monthly_WWW_statement", "add"]

@@ -78,6 +78,7 @@ from celeriac.operations.workflows.canvases import Canvases
 from celeriac.operations.workflows.graph import FailedStep, WorkflowGraph, WorkflowNode
 from celeriac.operations.workflows.listing import WorkflowOperations
 from celeriac.operations.workflows.model import (
+    WorkflowCount,
     WorkflowError,
     WorkflowFilter,
     WorkflowPage,
@@ -156,6 +157,7 @@ __all__ = [
     "WorkerProcess",
     "WorkerRecord",
     "WorkerStatus",
+    "WorkflowCount",
     "WorkflowError",
     "WorkflowFilter",
     "WorkflowGraph",

@@ -9,7 +9,7 @@ import pytest
 from cryptography.fernet import Fernet
 
 from celeriac import Celeriac, chain, chord, group
-from celeriac.operations import FailureFilter, InvalidArgument, NotFound, WorkflowFilter
+from celeriac.operations import FailureFilter, InvalidArgument, NotFound, WorkflowCount, WorkflowFilter
 from celeriac.operations.workflows import listing
 from celeriac.result import Progress
 from celeriac.testing import Sandbox
@@ -375,6 +375,26 @@ def test_an_open_group_with_a_chosen_id_is_cancelled(app, sandbox, work):
 @pytest.mark.parametrize("settings", [{"task_keep_failures": False}])
 def test_the_list_says_that_failures_are_not_kept(app, sandbox):
     assert any("task_keep_failures = True" in note for note in app.operations.workflows.list().notes)
+
+
+def test_a_count_says_where_it_has_stopped(app, sandbox, flow, monkeypatch):
+    monkeypatch.setattr(listing, "COUNTED_MAX", 2)
+    for what in ("fail", "fail", "time", "time", "event"):
+        flow(what).delay()
+    sandbox.drain()
+
+    counts = [app.operations.workflows.count(WorkflowFilter(state=state)) for state in ("failed", "suspended")]
+    assert counts == [WorkflowCount(2, is_lower_bound=False), WorkflowCount(2, is_lower_bound=True)]
+
+
+def test_the_awaited_events_include_those_of_called_tasks(app, sandbox, flow, outer):
+    outer(flow("event")).delay()
+    outer(flow("time"), timeout=60).delay()
+    sandbox.drain()
+    assert app.operations.workflows.awaited_events() == ["approval"]
+
+    sandbox.advance(61)
+    assert app.operations.workflows.awaited_events() == ["approval", "decision"]
 
 
 def test_a_note_appears_only_where_it_applies(app, sandbox, work, flow):

@@ -11,7 +11,7 @@ from celeriac.console.as_data import LISTED_CHARS_MAX, progress_to_dict
 from celeriac.console.bulk import BulkPage, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
-from celeriac.operations import InvalidArgument, WorkflowFilter, WorkflowGraph, WorkflowSummary
+from celeriac.operations import InvalidArgument, WorkflowCount, WorkflowFilter, WorkflowGraph, WorkflowSummary
 from celeriac.operations.workflows.model import WorkflowTab
 
 _Cursor = Annotated[str, Meta(min_length=1, max_length=16_000)]
@@ -41,6 +41,26 @@ def workflows(
     selection = WorkflowFilter(state=state, task=task, awaits=awaits, search=search)
     page = cluster.operations.workflows.list(selection, limit=limit, cursor=cursor)
     return {**asdict(page), "workflows": [_workflow_to_dict(each) for each in page.workflows]}
+
+
+@query("workflows/counts")
+def counts(
+    cluster: Cluster, task: Name | None = None, awaits: Name | None = None, search: Name | None = None
+) -> dict[str, Any]:
+    """Return the number of matches on each tab, and the awaited events. Without the history, ended ones have no number."""
+    operations = cluster.operations.workflows
+
+    def count(state: WorkflowTab | None, awaits: str | None = None) -> WorkflowCount:
+        return operations.count(WorkflowFilter(state=state, task=task, awaits=awaits, search=search))
+
+    by_tab = {"failed": count("failed"), "running": count("running", awaits), "suspended": count("suspended", awaits)}
+    # A filter by event leaves the failed ones out of the first tab.
+    summed = [found for tab, found in by_tab.items() if awaits is None or tab != "failed"]
+    by_tab[""] = WorkflowCount(sum(each.count for each in summed), any(each.is_lower_bound for each in summed))
+
+    if operations.has_history():
+        by_tab |= {"succeeded": count("succeeded"), "cancelled": count("cancelled")}
+    return {"tabs": by_tab, "events": operations.awaited_events()}
 
 
 def _workflow_to_dict(workflow: WorkflowSummary) -> dict[str, Any]:

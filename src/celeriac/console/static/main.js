@@ -60,11 +60,15 @@ function open() {
   load(page, true);
 }
 
-/** Request the page's sources, and draw it as each one arrives. Unless `isUrgent`, one that is under way is left alone. */
-function load(loading, isUrgent) {
+/**
+ * Request the page's sources, and draw it as each one arrives. Unless `isUrgent`, one that is under way is left alone.
+ * A page may name a source only once another has answered, so each answer is followed by a call with `onlyNew`.
+ */
+function load(loading, isUrgent, onlyNew) {
   const sources = { queues: ["queues"], unfinished: ["unfinished"], ...loading.view.sources(loading) };
   for (const [name, [path, params]] of Object.entries(sources)) {
     const startedAt = Date.now();
+    if (onlyNew && name in loading.data) continue;
     if (!isUrgent && (loading.requests.has(name) || startedAt < loading.restsUntil[name])) continue;
     const request = get(path, params).then((data) => ({ data }), (error) => ({ error }));
     loading.requests.set(name, request);
@@ -75,6 +79,7 @@ function load(loading, isUrgent) {
       loading.errors[name] = error;
       loading.data[name] = data ?? loading.data[name];
       loading.draw();
+      if (loading === page) load(loading, false, true);
     });
   }
 }

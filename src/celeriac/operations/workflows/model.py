@@ -115,6 +115,14 @@ class WorkflowPage(Struct, frozen=True, kw_only=True):
     """Sentences that say what the list cannot show, and how to turn that on."""
 
 
+class WorkflowCount(Struct, frozen=True):
+    """How many workflows match a filter."""
+
+    count: int
+    is_lower_bound: bool
+    """Whether the counting has stopped early, or could not tell of some workflows whether they match."""
+
+
 class Candidate(Struct, frozen=True):
     """Something that a source has examined. A source yields its candidates by `at`, the latest first."""
 

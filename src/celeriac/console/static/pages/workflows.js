@@ -3,7 +3,7 @@
 import { cancelWorkflowsButton, deleteButton, retryWorkflowsButton, sendEventButton } from "../actions.js";
 import { unreadableNotice } from "../bulk.js";
 import { h } from "../dom.js";
-import { count, dateTime, sentence, withoutSharedModule } from "../format.js";
+import { count, dateTime, number, sentence, withoutSharedModule } from "../format.js";
 import { filter, given, listCard, PAGE_SIZE, pager, searchFields } from "../list.js";
 import { WORKFLOW_TABS } from "../scope.js";
 import { action, card, empty, filterBox, progressBar, stateBadge, tabs, time, url } from "../widgets.js";
@@ -19,18 +19,28 @@ const canWait = (state) => state !== "failed" && !hasEnded(state);
 const matchOf = ({ params: { task, search, awaits } }, state) => given({ state, task, search, awaits: canWait(state) && awaits });
 const isFiltered = (page) => Object.keys(matchOf(page, stateOf(page))).some((name) => name !== "state");
 
+/** The latest counts and their filter, so that they stay in view when the tab changes. */
+let known = {};
+
+function countsOf(page) {
+  const address = url("workflows", matchOf(page, ""));
+  if (page.data.counts || known.address !== address) known = { address, counts: page.data.counts };
+  return known.counts;
+}
+
 function searchBar(page) {
   const state = stateOf(page);
   return h(
     "div.toolbar.filters",
     searchFields(page, "Name", "All names"),
-    canWait(state) && filterBox("Awaited event", page.params.awaits, (awaits) => filter(page, { awaits })),
+    canWait(state) && filterBox("Awaited event", page.params.awaits, (awaits) => filter(page, { awaits }), countsOf(page)?.events ?? []),
     isFiltered(page) && h("a", { href: url("workflows", { state }) }, "Clear"),
   );
 }
 
 function stateTabs(page) {
-  const link = ([state, label]) => [label, url("workflows", matchOf(page, state)), state === stateOf(page)];
+  const shownCount = (found) => found && h("b", { class: !found.count && "zero" }, number(found.count), found.is_lower_bound && "+");
+  const link = ([state, label]) => [[h("span", label), shownCount(countsOf(page)?.tabs[state])], url("workflows", matchOf(page, state)), state === stateOf(page)];
   return h("div.toolbar", tabs(Object.entries(WORKFLOW_TABS).map(link)));
 }
 
@@ -132,7 +142,11 @@ export default {
   showsErrors: true,
   isCostly: true,
   title: () => "Workflows",
-  sources: (page) => ({ list: ["workflows", { ...matchOf(page, stateOf(page)), cursor: page.params.cursor, limit: PAGE_SIZE }] }),
+  sources: (page) => ({
+    list: ["workflows", { ...matchOf(page, stateOf(page)), cursor: page.params.cursor, limit: PAGE_SIZE }],
+    // Counting reads much more than a page does, and would delay the rows.
+    ...(page.data.list && { counts: ["workflows/counts", matchOf(page, "")] }),
+  }),
   render: (page) => [
     searchBar(page),
     stateTabs(page),
