@@ -56,6 +56,8 @@ class WorkflowQuery:
 
         self.wanted = wanted
         self.states = _STATES[wanted.state]
+        self.wants_running = RUNNING in self.states and wanted.awaits is None
+        """Whether a running workflow that waits for no event or step can match, such as an open canvas."""
         self._app = connections.app
         self._calls = CallMatcher(connections, wanted.search)
 
