@@ -12,19 +12,17 @@ import types
 import typing
 from collections.abc import Mapping
 from enum import Enum, EnumMeta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from celeriac._core.wire.codec.annotations import models_in, parts_of
 from celeriac._core.wire.serialization.models import is_pydantic
 
-try:
+_CAN_INSPECT = hasattr(msgspec, "inspect")
+"""The substitute for PyPy lacks that module, so a shape has only a name there."""
+if TYPE_CHECKING or _CAN_INSPECT:
     from msgspec import inspect as infos
-except ImportError:  # the substitute for PyPy lacks it, so a shape has only a name there
-    _CAN_INSPECT = False
-else:
-    _CAN_INSPECT = True
 
 _KINDS: Mapping[type, str] = {
     type(None): "null",
@@ -137,7 +135,7 @@ class ShapeReader:
 
         is_plain_enum = type(cls) is EnumMeta and inspect.getattr_static(cls, "_missing_") is vars(Enum)["_missing_"]
         if is_plain_enum and len(vars(cls)["_value2member_map_"]) == len(cls):  # otherwise a member has several values
-            return self._of_choices(cls.__name__, [member.value for member in cls])
+            return self._of_choices(cls.__name__, [*vars(cls)["_value2member_map_"]])
         return Shape(cls.__name__)
 
     def _of_choices(self, name: str, values: Any) -> Shape:
