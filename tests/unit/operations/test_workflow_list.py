@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from cryptography.fernet import Fernet
 
-from celeriac import Celeriac, chain, chord, group
+from celeriac import Celeriac, chain, chord, durable, group
 from celeriac.operations import FailureFilter, InvalidArgument, NotFound, WorkflowCount, WorkflowFilter
 from celeriac.operations.workflows import listing
 from celeriac.result import Progress
@@ -92,17 +92,38 @@ def test_a_group_with_1200_failed_members_has_one_row(app, sandbox, work, flow, 
     assert (report.count, report.workflow_count, app.operations.queues.get("celery").waiting) == (1, 1, 1200)
 
 
-def test_4000_ordinary_failures_delay_a_failed_workflow_and_hide_no_open_one(app, sandbox, work, flow):
-    failed = flow("fail").delay()
+def test_4000_ordinary_failures_delay_only_a_canvas_that_has_the_same_error(app, sandbox, work, flow):
+    durable_task = flow("fail").delay()
+    other_error = (work("leak") | work()).delay()
+    same_error = (work("fail") | work()).delay()
     waiting = flow("event").delay()
     sandbox.advance(1)
     for _ in range(4000):
         work("fail").delay()
     sandbox.drain()
 
+    first, second = pages_of(app, 50)
+    assert (ids_in([first]), first.is_partial) == ([other_error.id, durable_task.id, waiting.id], True)
+    assert (ids_in([second]), second.is_partial) == ([same_error.id], False)
+    assert app.operations.workflows.retrying(WorkflowFilter()).run().count == 3
+
+
+def test_a_large_group_of_failed_workflows_is_listed_beside_a_larger_one_and_retried_whole(
+    app, sandbox, work, flow, monkeypatch
+):
+    monkeypatch.setattr(listing, "EXAMINED_MAX", 200)
+    failed_ids = [flow("fail").delay().id for _ in range(600)]
+    sandbox.advance(1)
+    for _ in range(700):
+        work("fail").delay()
+    sandbox.drain()
+
     pages = pages_of(app, 50)
-    assert [(ids_in([page]), page.is_partial) for page in pages] == [([waiting.id], True), ([failed.id], False)]
-    assert app.operations.workflows.retrying(WorkflowFilter()).run().count == 1
+    assert ids_in(pages[:1]) == failed_ids[:-51:-1]
+    assert sorted(ids_in(pages)) == sorted(failed_ids)
+
+    # The group is no longer large when the last page of the retry is read.
+    assert app.operations.workflows.retrying(WorkflowFilter()).run().count == 600
 
 
 def test_a_search_that_has_not_compared_everything_says_so_and_goes_on(app, sandbox, flow, monkeypatch):
@@ -326,7 +347,62 @@ def test_cancelling_recognizes_more_failed_canvases_than_it_can_search_for(app, 
     sandbox.drain()
 
     report = app.operations.workflows.cancelling(ids).run()
-    assert (report.count, report.workflow_count, report.warnings, rows_of(app)) == (12, 12, {}, {})
+    assert (report.count, report.workflow_count, rows_of(app)) == (12, 12, {})
+    assert report.warnings == {"it is a failed step of a cancelled canvas, so its kept failure is deleted": 12}
+
+
+FAILED_CANVASES = {
+    "first step": lambda work: work("fail") | work(),
+    "last step": lambda work: work() | work("fail"),
+    "group": lambda work: group(work("fail"), work(), work("fail")),
+    "chord": lambda work: chord([work("fail"), work(), work("fail")], work()),
+    "unfinished chord": lambda work: chord([work("fail"), work().set(countdown=600)], work()),
+    "chord of chains": lambda work: chord([work("fail") | work(), work() | work("fail")], work()),
+}
+
+
+@pytest.mark.parametrize("is_by_filter", [False, True], ids=["id", "filter"])
+@pytest.mark.parametrize("shape", FAILED_CANVASES)
+def test_the_failures_of_a_cancelled_canvas_are_no_longer_counted(app, sandbox, work, shape, is_by_filter):
+    operations = app.operations
+    ordinary = work("fail").delay()
+    canvas = FAILED_CANVASES[shape](work).delay()
+    sandbox.advance(1)
+    action = operations.workflows.cancelling(WorkflowFilter(state="failed") if is_by_filter else canvas.id)
+    failed_count = operations.queues.get("celery").failed
+
+    assert [*action.preview().warnings.values()] == [failed_count - 1]
+    assert operations.queues.get("celery").failed == failed_count
+
+    assert action.run().workflow_count == 1
+    sandbox.advance(3600)
+    assert [each.message.id for each in operations.failures.list().tasks] == [ordinary.id]
+    assert (operations.queues.get("celery").failed, rows_of(app)) == (1, {})
+    assert operations.tasks.describe(canvas.id).state == "REVOKED"
+    assert operations.workflows.retrying(canvas.id).run().skipped == {canvas.id: "it was cancelled"}
+    assert operations.workflows.cancelling(canvas.id).run().count == 0
+
+
+def test_a_cancelled_canvas_keeps_only_the_failure_of_an_undo(app, sandbox, work, tmp_path):
+    @app.task(name="order", shared=False, durable=True)
+    def order(what):
+        if what == "give up":
+            durable.cancel(LookupError("out of stock"))
+        with durable.undo("charge", work(what, "provider")):
+            durable.step("charge", str)
+            raise LookupError("no address")
+
+    orders = group(order.s("fail"), order.s(""), order.s("give up"), work("fail")).delay()
+    sandbox.drain()
+    app.operations.workflows.cancelling(orders.id).run()
+    sandbox.drain()
+    assert [each.message.id for each in app.operations.failures.list().tasks] == [orders.results[0].id]
+
+    (tmp_path / "provider").touch()
+    assert app.operations.workflows.retrying(orders.id).run().count == 1
+    sandbox.drain()
+    assert [each.state for each in orders.results] == ["REVOKED"] * 4
+    assert not app.operations.failures.list().tasks
 
 
 def test_a_filter_that_matches_only_a_member_lists_its_workflow_and_changes_nothing(app, sandbox, work, flow, outer):

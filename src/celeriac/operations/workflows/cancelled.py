@@ -5,8 +5,8 @@ Revocations cannot be listed, so a workflow is found by what its cancellation ha
 | The workflow | What shows that it was cancelled |
 |---|---|
 | A durable task | Its last run is REVOKED. |
-| A canvas that was open | Its record is closed, and has a cancelled task. |
-| A canvas that had failed | Its record still says so, and its kept failures are revoked. |
+| A canvas | Its record is closed, and has a cancelled task. |
+| A canvas that had failed before `revoke()`, or has since | Its record says that it has failed, and its kept failures are revoked. |
 """
 
 from __future__ import annotations
