@@ -8,6 +8,7 @@ import runpy
 import signal
 import time
 from contextlib import closing
+from operator import attrgetter
 
 import pytest
 import redis
@@ -129,7 +130,7 @@ def test_what_celery_cannot_honour_stays_and_is_listed_until_it_is_forced(site, 
     send(site, "note", "paused-queue", countdown=600, queue="other")
     send(site, "note", "plain", countdown=7200)
     finished = send(site, "waiter", "spent-timer")
-    eventually(lambda: (queues.get("celery").delayed, queues.get("celery").parked) == (8, 2))
+    eventually(lambda: attrgetter("delayed", "timers", "parked")(queues.get("celery")) == (6, 2, 2))
     finished.notify("approval")
     finished.get(timeout=10 * SCALE)
     assert ours.stop() == 0
