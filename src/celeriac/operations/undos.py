@@ -21,7 +21,9 @@ from celeriac._features.durable.stopping import journals_that_owe
 
 _NAMED_MAX = 10
 _GIVEN_UP = "it has given up and has done its undos, so it stays failed; to remove it from the list, delete its failure"
-_UNDO_FAILED = "one of its undos has failed, and a cancellation changes nothing; `celeriac retry` continues the undos"
+_UNDO_FAILED = (
+    "it has failed while undoing its work, so a cancellation changes nothing; `celeriac retry` continues the undos"
+)
 _IGNORED = "it has ended by raising Ignore, and has done its undos"
 _TOO_LATE = "it is too late to cancel it, because its body has ended; it only finishes its undos"
 

@@ -159,6 +159,9 @@ def test_doctor_replays_journals_without_a_step_or_a_write(site):
     assert not (site.folder / "pay").exists()
     assert rows() == before != []
 
+    site.app._celeriac.state_store.open("a test").set(f"durable:{result.id}", b"another format", 60)
+    assert f"error: this code cannot read 1 journal (for example {result.id})" in report(site, "--replay")
+
 
 def test_doctor_names_the_changes_that_would_keep_an_undo_from_running(site):
     code = CODE.replace(
@@ -173,8 +176,12 @@ def test_doctor_names_the_changes_that_would_keep_an_undo_from_running(site):
 
     added = 'with durable.undo("charge", echo.s(user)):\n            durable.step("thank", str)\n            with'
     wider = code.replace('durable.step("thank", str)\n        with', added).replace("durable.wait", "    durable.wait")
+    # Python reuses its compiled file if the source has the same size and was written in the same second.
     for new_code, text in [
-        (code.replace("remind", "notify"), "it owes the undo jobs.remind; keep a task registered under that name"),
+        (
+            code.replace("remind", "send_reminder"),
+            "it owes the undo jobs.remind; keep a task registered under that name",
+        ),
         (code.replace("(durable=True)", ""), "and it owes the undos of ['thank']"),
     ]:
         write(site.folder, jobs=new_code)

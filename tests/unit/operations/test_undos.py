@@ -137,6 +137,11 @@ def shop() -> Iterator[Shop]:
 # ---------------------------------------------------------------- what is shown
 
 
+def test_the_row_of_a_caller_has_what_its_called_task_owes(shop):
+    shop.start(shop.calls.s(shop.order.s("wait")))
+    assert shop.row().owed_undos == [f"{REFUND} in order"]
+
+
 def test_an_undo_is_shown_as_owed_then_as_awaited_and_then_as_done(shop):
     task_id = shop.start(shop.order.s("wait"))
     assert shop.operations.timelines.read(task_id).undos.owed == shop.row().owed_undos == [REFUND]

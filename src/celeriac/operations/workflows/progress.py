@@ -11,10 +11,10 @@ from celeriac._core.model.message import Record
 from celeriac._core.model.runs.progress import Progress
 from celeriac._core.model.states import RETRY
 from celeriac._features.durable.journals.store import StoredJournal
-from celeriac._features.durable.rules import Journal, SentCall
+from celeriac._features.durable.rules import Journal, SentCall, sent_calls
 from celeriac.operations.connections import Connections
 from celeriac.operations.tasks.details import result_text
-from celeriac.operations.undos import name_done_undos, name_undos, why_not_revoked
+from celeriac.operations.undos import name_done_undos, name_undos, owing_journals_of, why_not_revoked
 from celeriac.operations.workflows.calls import awaited_call, find_retried_member, unfinished_members
 from celeriac.operations.workflows.matching import WorkflowQuery
 from celeriac.operations.workflows.model import WorkflowError, WorkflowSummary
@@ -22,9 +22,14 @@ from celeriac.operations.workflows.model import WorkflowError, WorkflowSummary
 _MEMBERS_MAX = 5000
 """For how many members of calls one reader reads whether they have ended. Rows beyond that show no progress."""
 
+_OWING_MEMBERS_MAX = 20
+
 
 def with_undos(row: WorkflowSummary, stored: StoredJournal) -> WorkflowSummary:
-    """Return the row of a task with what it owes and has undone. Only a task with blocks has its pages read."""
+    """Return the row of a task with what it owes and has undone.
+
+    The pages of a task are read only if it has blocks or is in a call. What its members owe is left out if they are many.
+    """
     journal = stored.journal
     row = replace(
         row,
@@ -32,12 +37,15 @@ def with_undos(row: WorkflowSummary, stored: StoredJournal) -> WorkflowSummary:
         can_retry=row.can_retry and not journal.has_given_up,
         can_cancel=not why_not_revoked(journal, terminate=False),
     )
-    if not journal.has_blocks:
+    member_count = sum(len(sent.task_ids) for sent in sent_calls(journal).values())
+    shows_members = 0 < member_count <= _OWING_MEMBERS_MAX
+    if not (journal.has_blocks or shows_members):
         return row
 
     with suppress(JournalLost):  # its next run reports the loss
         stored.read_pages()
-        return replace(row, owed_undos=name_undos([stored], row.id), done_undos=name_done_undos(stored))
+        owing_journals = owing_journals_of(stored) if shows_members else [stored]
+        return replace(row, owed_undos=name_undos(owing_journals, row.id), done_undos=name_done_undos(stored))
     return row
 
 

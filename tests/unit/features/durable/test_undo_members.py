@@ -110,7 +110,7 @@ def test_a_step_in_finally_does_not_undo_the_failed_member(orders, then):
 
 @pytest.mark.parametrize("how", ["except", "propagate", "group"])
 @pytest.mark.parametrize("end", ["return", "cancel", "give up", "replace"])
-def test_a_failed_member_whose_error_is_handled_is_undone_at_the_end_of_its_caller(app, orders, book, how, end):
+def test_a_failed_member_whose_error_is_handled_is_undone_before_the_next_call(app, orders, book, how, end):
     async def trip(self):
         signature = group(book.s("flight"), book.s("car")) if how == "group" else book.s("car")
         with suppress(Declined, ChordError):
@@ -125,11 +125,44 @@ def test_a_failed_member_whose_error_is_handled_is_undone_at_the_end_of_its_call
         return None
 
     orders.start(trip)
-    orders.cancel() if end == "cancel" else orders.sandbox.advance(60)
+    orders.sandbox.advance(60)
+    if end == "cancel":
+        orders.cancel()
     state = "REVOKED" if end in ("cancel", "give up") else "SUCCESS"
     assert (orders.outcome[0], undos_of(orders)) == (state, ["-car"])
-    assert orders.ledger.index("train") < orders.ledger.index("-car")
+    assert orders.ledger.index("-car") < orders.ledger.index("train")
     assert not app.operations.failures.retry(orders.sandbox.sent_of("book")[-1].id).count
+
+
+def test_such_a_member_is_undone_once_although_its_caller_outlasts_its_journal(orders, book):
+    async def subscription():
+        for _ in range(2):
+            with suppress(Declined):
+                await orders.call("car", book.s("car"))
+            await orders.sleep(seconds=31 * 86400)
+
+    orders.start(subscription)
+    orders.sandbox.advance("63 days")
+    assert orders.outcome == ("SUCCESS", "car, -car, car, -car")
+
+
+def test_such_a_member_is_resumed_by_another_call_if_its_id_was_chosen(orders):
+    @orders.task
+    async def member():
+        with orders.undo("charge"):
+            await orders.step("charge")
+            await orders.step("ship")
+
+    async def checkout():
+        for _ in range(2):
+            with suppress(Declined):
+                return await orders.call("order", member.s().set(task_id="order-7"))
+        return None
+
+    orders.during("ship", Declined())
+    orders.start(checkout)
+    orders.sandbox.advance(60)
+    assert orders.outcome == ("SUCCESS", "charge, ship, ship")
 
 
 def test_such_a_member_is_undone_before_the_next_undo_of_its_caller(orders, book):

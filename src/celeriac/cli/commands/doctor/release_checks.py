@@ -82,7 +82,8 @@ def _check_journals(app: Celeriac, sample: int) -> Iterator[Finding]:
     early_events = 0
     counts = Counter[tuple[str, bool]]()
     examples: dict[tuple[str, bool], str] = {}
-    for stored in oldest_journals(app, sample):
+    unreadable_ids: set[str] = set()
+    for stored in oldest_journals(app, sample, unreadable_ids):
         if time.monotonic() > deadline:
             yield Finding("warning", "release", f"the replay was stopped after {_REPLAY_S_MAX:g} s")
             break
@@ -101,6 +102,12 @@ def _check_journals(app: Celeriac, sample: int) -> Iterator[Finding]:
         effect = "changes the undos of" if goes_on else "cannot continue"
         text = f"this code {effect} {counted(count, 'journal')} of {task} {examples[task, goes_on]}"
         yield Finding("warning" if goes_on else "error", "release", one_line(text, _LINE_CHARS_MAX))
+    if unreadable_ids:
+        text = (
+            f"this code cannot read {counted(len(unreadable_ids), 'journal')} (for example {min(unreadable_ids)}); it lacks "
+            "their key, or a version with another format has written them"
+        )
+        yield Finding("error", "release", text)
     if early_events:
         text = f"did not check {counted(early_events, 'unread event')} for which no task is waiting yet"
         yield Finding("note", "release", text)
