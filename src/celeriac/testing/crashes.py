@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from celeriac._core.model.marks.durable import RecordPoint
 from celeriac._core.model.message import Message
+from celeriac._features.durable.names import keys_meant_by
 
 Point = Literal[
     "before_body", "in_body", "after_body", "before_commit", "after_commit", "before_record", "after_record"
@@ -111,7 +112,8 @@ class CrashInjector:
     def on_record(self, point: RecordPoint, step: str) -> None:
         """Kill the running task if a crash is requested at this point of this step."""
         message = self._inside[-1] if self._inside else None
-        rules = (rule for rule in self._rules if rule.point == point and rule.step in (None, step))
+        at_point = (rule for rule in self._rules if rule.point == point)
+        rules = (rule for rule in at_point if rule.step is None or step in keys_meant_by(rule.step))
         if message is not None and any(_consume(rule, message) for rule in rules):
             self.kill()
 
