@@ -75,7 +75,7 @@ class TestAFailedTask:
                 "step": lambda: orders.step("ship"),
                 "call": lambda: orders.call("ship"),
                 "timeout": lambda: orders.wait(timeout=0),
-                "name": lambda: orders.step("no\nname"),
+                "name": lambda: orders.step(""),
                 "duration": lambda: orders.sleep(seconds=float("inf")),
                 "chain": lambda: orders.call("ship", orders.effect.s("a") | orders.effect.s()),
             }[cause]()
