@@ -20,7 +20,7 @@ pytestmark = [
 ]
 
 APP = """
-from celery import Celery
+from celery import Celery, chord
 
 app = Celery("jobs")
 app.conf.beat_schedule = {"hourly": {"task": "jobs.note", "schedule": 3600, "options": {"task_id": "tick"}}}
@@ -29,6 +29,15 @@ app.conf.beat_schedule = {"hourly": {"task": "jobs.note", "schedule": 3600, "opt
 def note(text):
     with open("notes", "a") as file:
         print(text, file=file)
+
+@app.task(bind=True)
+def launch(self):
+    mails = [note.si("mail").set(queue="late") for _ in range(3)]
+    return self.replace(chord(mails, note.si("report").set(queue="late")))
+
+@app.task
+def rest():
+    pass
 """
 # Celery's workers wait only a second for replies, and so do ours.
 DEPENDS_ON_SPEED = pytest.mark.proof
@@ -156,3 +165,26 @@ assert app.operations.workflows.cancelling({cancelled}.id).run().warnings == {{}
     for text in ("after", "end"):  # a step that the first has sent would run before the second of these
         site.send("note", text, queue="own").get(timeout=30 * SCALE)
     assert (site.folder / "notes").read_text().split() == [*notes, "end"]
+
+
+@pytest.mark.parametrize("site", ["redis"], indirect=True)
+def test_cancelling_a_replaced_task_reaches_the_members_of_its_chord_behind_a_backlog(site):
+    with site.app.batch():
+        for _ in range(600):
+            site.send("rest", queue="late")
+    launched = site.send("launch", queue="own")
+    start(site, SHIM_PYTHON, "own")
+    site.send("note", "launched", queue="own").get(timeout=30 * SCALE)
+
+    program = f"""
+from jobs import app
+report = app.operations.workflows.cancelling("{launched.id}").run()
+assert (report.workflow_count, report.warnings) == (1, {{}}), report
+"""
+    environment = {**os.environ, "CELERY_BROKER_URL": site.url, "CELERY_RESULT_BACKEND": site.url}
+    done = run_python(["-c", program], cwd=site.folder, env=environment, python=SHIM_PYTHON)
+    assert done.returncode == 0, done.stderr
+
+    start(site, SHIM_PYTHON, "late")
+    site.send("note", "end", queue="late").get(timeout=30 * SCALE)
+    assert site.lines("notes") == ["launched", "end"]

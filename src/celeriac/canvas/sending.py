@@ -44,10 +44,10 @@ from celeriac._core.model.workflows.canvas import (
     parts_of,
 )
 from celeriac._core.model.workflows.chords import UNLOCK_TASK, ChordHeader
-from celeriac._core.model.workflows.derived_ids import SEED_PROPERTY, DerivedIds
+from celeriac._core.model.workflows.derived_ids import MEMBERS_PROPERTY, SEED_PROPERTY, DerivedIds
 from celeriac._core.rules.options import LINK_OPTIONS, check_lane_options
 from celeriac._core.rules.prepare import check_deferred_options
-from celeriac._core.rules.workflow.build import ends_in_group, with_final_group_options
+from celeriac._core.rules.workflow.build import count_first_members, ends_in_group, with_final_group_options
 from celeriac._core.rules.workflow.start import (
     BeginChord,
     SendCall,
@@ -238,7 +238,8 @@ def _prepare_workflow(
     """Prepare a workflow without sending or writing anything. Return None for an empty chain."""
     ids = DerivedIds.random()
     frozen, has_chords = validate_and_freeze(expression, app, options, ids)
-    if app.conf.derived(_workflow_settings).is_indexed and ends_in_group(frozen):
+    is_indexed = app.conf.derived(_workflow_settings).is_indexed
+    if is_indexed and ends_in_group(frozen):
         # The members of a final group do not name each other, so the history computes their ids from the seed.
         frozen = with_final_group_options(frozen, {SEED_PROPERTY: ids.seed})
 
@@ -257,6 +258,11 @@ def _prepare_workflow(
     sends, headers = split_start_actions(app, share_chords(app, actions) if has_chords else actions)
     if headers or (has_chords and any(send.leaf.task == UNLOCK_TASK for send in sends)):
         check_chord(app, options)
+
+    if is_indexed and sends and (member_count := count_first_members(frozen)):
+        first_leaf = apply_partial(sends[0].leaf, options={MEMBERS_PROPERTY: member_count})
+        assert isinstance(first_leaf, Leaf)
+        sends = [replace(sends[0], leaf=first_leaf), *sends[1:]]
 
     return _PreparedWorkflow(
         result, sends, headers, is_chain=isinstance(expression, Chain), cancel_scope=new_cancel_scope(app, frozen)

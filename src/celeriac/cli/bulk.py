@@ -39,6 +39,8 @@ class BulkWords(Struct, frozen=True):
     done: str
     noun: str
     """What is counted, apart from workflows."""
+    always_lists: bool = False
+    """Whether what is selected is listed before the action too, and not only by ``--dry-run``."""
 
 
 class BulkOptions(Struct, frozen=True):
@@ -108,9 +110,9 @@ def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_co
         CommandError: There is no terminal to ask, the action was interrupted, or an id was skipped.
     """
     report = preview = action.preview()
-    if not bulk.wants_json:
-        _list_ids("Selected:", preview.subjects, is_result=bulk.dry_run)
-    _list_ids("Left out:", preview.left_out, is_result=False)
+    if (bulk.dry_run or words.always_lists) and not bulk.wants_json:
+        _list_ids("Selected:", preview.subjects, preview.count, is_result=bulk.dry_run)
+    _list_ids("Left out:", preview.left_out, len(preview.left_out), is_result=False)
     _warn(preview.warnings)
 
     if preview.count and not bulk.dry_run:
@@ -153,14 +155,16 @@ def _count_of(report: BulkReport, words: BulkWords) -> str:
     return " and ".join(parts)
 
 
-def _list_ids(heading: str, texts_by_id: Mapping[str, str], *, is_result: bool) -> None:
-    """Print the first ids with their texts. What is not the result of the command goes to standard error."""
+def _list_ids(heading: str, texts_by_id: Mapping[str, str], count: int, *, is_result: bool) -> None:
+    """Print the first of `count` ids with their texts. What is not the result of the command goes to standard error."""
     if not texts_by_id:
         return
 
     lines = [one_line(f"{task_id}  {text}") for task_id, text in islice(texts_by_id.items(), _IDS_SHOWN_MAX)]
-    if len(texts_by_id) > len(lines):
-        lines.append(f"and {len(texts_by_id) - len(lines):,} more; --json lists them all")
+    more_count = max(count, len(texts_by_id)) - len(lines)
+    if more_count:
+        hint = "; --json lists them all" if len(texts_by_id) >= count else ""
+        lines.append(f"and {more_count:,} more{hint}")
     click.echo("\n  ".join([heading, *lines]), err=not is_result)
 
 

@@ -17,6 +17,8 @@ TIMED_OUT = "TIMED_OUT"
 """The state of a durable call that has raised `WaitTimeout`."""
 UNFINISHED = "UNFINISHED"
 """The state of a durable call that its task has left without an outcome."""
+REPLACED = "REPLACED"
+"""The state of a run in a timeline whose task has replaced itself."""
 
 MESSAGE_STATES: Mapping[str, str] = {"ready": QUEUED, "delayed": SCHEDULED, "claimed": RESERVED}
 """The state of a task, by that of its message in the broker."""
@@ -38,6 +40,7 @@ STATE_WORDS: Mapping[str, str] = {
     DEAD: "dead letter",
     TIMED_OUT: "timed out",
     UNFINISHED: "unfinished",
+    REPLACED: "replaced",
 }
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from celeriac import Celeriac, chain, chord, durable, group
 from celeriac.cli import main
-from celeriac.operations import NotFound, WorkflowFilter
+from celeriac.operations import InvalidArgument, NotFound, WorkflowFilter
 from celeriac.testing.worker import start_worker
 from support.waiting import WAIT_S, eventually
 from support.workflow_states import rows_of
@@ -45,6 +45,11 @@ def make_app(folder: Path, done: list[tuple[str, str]]) -> Celeriac:
     @app.task(name="forward", shared=False, bind=True)
     def forward(self, tenant, name):
         return self.replace(app.signature(name, ("renamed",)))
+
+    @app.task(name="fetch", shared=False, bind=True)
+    def fetch(self, tenant, page=0):
+        if page < 2:
+            raise self.retry(kwargs={"page": page + 1}, countdown=0)
 
     @app.task(name="approve", shared=False, durable=True)
     def approve(tenant):
@@ -82,6 +87,7 @@ def shapes(app: Celeriac, tenant: str) -> dict[str, tuple]:
     chosen = [task(name, *args, task_id=f"{tenant}-{name}") for name, *args in (("export", tenant), ("upload",))]
     return {
         "chain": (chain(task("export", tenant), task("measure"), task("upload")), export, 3),
+        "retried with other arguments": (task("fetch", tenant) | task("upload"), f"fetch(tenant='{tenant}')", 2),
         "chosen ids": (chain(*chosen), export, 2),
         "chosen first id": (
             chain(task("export", tenant, task_id=f"{tenant}-first"), task("measure"), task("upload")),
@@ -99,16 +105,16 @@ def shapes(app: Celeriac, tenant: str) -> dict[str, tuple]:
         "replaced first step": (task("launch", tenant) | task("export"), launch, MAIL_COUNT + 2),
         "replaced last step": (task("export", tenant) | task("launch", "all"), export, MAIL_COUNT + 2),
         "group": (group(task("measure", tenant), task("invoice", "other")), "group of measure", 2),
-        "group of chains": (group(billing(tenant), billing("other")), "group of measure → invoice", 4),
-        "chord of chains": (chord([billing(tenant), billing("other")], task("finish")), "group of measure → finish", 5),
+        "group of chains": (group(billing(tenant), billing("other")), "2 × measure → invoice", 4),
+        "chord of chains": (chord([billing(tenant), billing("other")], task("finish")), "2 × measure → finish", 5),
         "group of replaced": (
             group(task("launch", tenant), task("launch", "other")),
-            "group of launch",
+            "2 × launch",
             2 * (MAIL_COUNT + 1),
         ),
         "member that ends in a group": (
             group(task("measure", tenant) | group(task("invoice"), task("invoice")), billing("other")),
-            "group of measure → invoice",
+            "2 × measure → invoice",
             5,
         ),
     }
@@ -131,6 +137,15 @@ def titles(app: Celeriac, ids: dict[str, str], **wanted) -> dict[str, str | None
     return {label: rows[task_id].title if task_id in rows else None for label, task_id in ids.items()}
 
 
+def headings(app: Celeriac, ids: dict[str, str]) -> dict[str, str]:
+    """Return the titles that the pages of these ids have."""
+    pages = {label: app.operations.tasks.describe(task_id) for label, task_id in ids.items()}
+    return {
+        label: page.canvas_name if page.canvas_arguments is None else f"{page.canvas_name}({page.canvas_arguments})"
+        for label, page in pages.items()
+    }
+
+
 def test_a_canvas_keeps_its_name_its_arguments_and_its_size_until_it_has_succeeded(app):
     cases = shapes(app, "acme")
     expected = {label: title for label, (_, title, _) in cases.items()}
@@ -144,6 +159,8 @@ def test_a_canvas_keeps_its_name_its_arguments_and_its_size_until_it_has_succeed
         becomes(lambda: titles(app, ids, state="running"), expected)
         becomes(seen_sizes, sizes)
     assert set(rows_of(app)) == set(ids.values())
+    assert headings(app, ids) == expected
+    assert [row.state for row in app.operations.timelines.read(ids["replaced"]).rows] == ["REPLACED"]
     replaced_ids = [task_id for label, task_id in ids.items() if "replaced" in label]
     assert {app.operations.tasks.describe(task_id).state for task_id in replaced_ids} == {"RUNNING"}
     assert app.operations.tasks.describe(ids["replaced"]).name == "launch"
@@ -153,6 +170,7 @@ def test_a_canvas_keeps_its_name_its_arguments_and_its_size_until_it_has_succeed
     assert titles(app, ids, state="succeeded") == expected
     assert set(rows_of(app, state="succeeded")) == set(ids.values())
     assert seen_sizes() == sizes
+    assert headings(app, ids) == expected
     assert app.operations.tasks.describe(ids["replaced"]).name == "launch"
     with pytest.raises(NotFound):
         app.operations.workflows.dismiss(ids["chain"])
@@ -170,7 +188,7 @@ def test_a_filter_cancels_the_canvases_that_began_with_its_arguments_and_no_othe
     own_ids = {ids[label] for label, (_, title, _) in cases.items() if "acme" in title}
     assert (set(report.subjects), report.count) == (own_ids, len(own_ids))
     assert report.subjects[ids["replaced"]] == "launch(tenant='acme'): 3 unfinished tasks"
-    group_labels = [label for label, (_, title, _) in cases.items() if title.startswith("group of")]
+    group_labels = [label for label, (_, title, _) in cases.items() if "(" not in title]
     assert set(report.left_out) == {each[label] for each in (ids, bystander_ids) for label in group_labels}
 
     done.clear()
@@ -309,3 +327,65 @@ def test_a_chord_that_is_larger_than_what_is_read_of_a_queue_has_its_size_or_say
         "launch(tenant='acme', count=600): a workflow of 601 tasks" if task_history else "a workflow of at least 50"
     )
     assert expected in title
+
+
+def test_the_page_of_a_chain_is_headed_by_its_first_call(app, capsys):
+    result = (app.signature("export", ("acme",)) | app.signature("upload", ("payer",), immutable=True)).delay()
+    with working(app, "celery"):
+        becomes(lambda: titles(app, {"": result.id}), {"": "export(tenant='acme')"})
+        eventually(lambda: app.operations.queues.get("late").waiting == 1, WAIT_S)
+
+    assert main(["task", result.id], app=app) == 0
+    lines = [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
+    assert lines[0] == "Canvas: export"
+    assert {"Arguments: tenant='acme'", "Last task: upload(tenant='payer')"} <= set(lines)
+
+
+def test_a_canvas_is_dismissed_only_when_none_of_its_tasks_is_left(app):
+    with app.batch():
+        for _ in range(600):  # more than a graph reads of a queue
+            app.signature("upload").delay()
+    result = app.signature("launch", ("acme",)).delay()
+    with working(app, "celery"):
+        becomes(lambda: [row.progress.done for row in rows_of(app).values()], [1])
+
+    with pytest.raises(InvalidArgument, match=r"invoice\[.*has not finished"):
+        app.operations.workflows.dismiss(result.id)
+    assert [*rows_of(app)] == [result.id]
+
+    app._celeriac.producer.broker().admin.purge("late")  # as the broker's own tools would
+    app.operations.workflows.dismiss(result.id)
+    assert rows_of(app) == {}
+
+
+def test_the_members_of_a_group_with_a_chosen_id_are_not_listed_as_succeeded_canvases(app):
+    def billing(tenant):
+        return app.signature("measure", (tenant,)) | app.signature("export", (tenant,), immutable=True)
+
+    group(map(billing, "abc")).apply_async(task_id="nightly")
+    ordinary = billing("d").delay()
+    with working(app, "celery"):
+        eventually(lambda: len(app.history.search(state="SUCCESS").runs) == 8, WAIT_S)
+
+    assert [*rows_of(app, state="succeeded")] == [ordinary.id]
+
+
+def test_on_rabbitmq_a_cancelled_canvas_is_marked_before_a_worker_has_received_its_step(tmp_path, done, rabbit_url):
+    store = f"sqlite:///{tmp_path}/celeriac.db"
+    with make_app(tmp_path, done) as app:
+        app.conf.update(broker_url=rabbit_url, state_backend=store, result_backend=store)
+        result = (app.signature("export", ("acme",)) | app.signature("upload")).delay()
+        with working(app, "celery"):
+            becomes(lambda: [row.progress.done for row in rows_of(app).values()], [1])
+
+        workflows = app.operations.workflows
+        with pytest.raises(InvalidArgument, match="cannot be searched"):
+            workflows.dismiss(result.id)
+
+        wanted = WorkflowFilter(search="tenant=acme")
+        assert [workflows.cancelling(each).run().count for each in (wanted, wanted, result.id)] == [1, 0, 0]
+        assert rows_of(app)[result.id].is_cancelled
+
+        with working(app, "late"):
+            becomes(lambda: [*rows_of(app, state="cancelled")], [result.id])
+        assert done == [("export", "acme")]

@@ -9,8 +9,10 @@ from collections.abc import Iterator
 
 import pytest
 from cryptography.fernet import Fernet
+from msgspec.structs import replace
 
 from celeriac import Celeriac, durable, group
+from celeriac._core.model.ports.backlog import Change
 from celeriac._core.monitoring.counts import DELAYED_READ_MAX, DELAYED_SAMPLE_SIZE
 from celeriac._features.durable.journals.index import add_to_index, scan_index
 from celeriac._features.durable.journals.store import find_stored, new_copy
@@ -371,7 +373,8 @@ def test_many_spent_timers_are_estimated(app, drain):
 def test_deleting_a_spent_timer_leaves_its_task_alone(app, drain):
     result = start(app, drain, add_expense(app))
     result.notify("manager")
-    app.operations.queues.moving("celery", WaitingFilter(state="delayed"), to="old").run()
+    move = Change(lambda view: replace(view.message, queue="old"))
+    app._celeriac.producer.broker().backlog.change("celery", "delayed", None, 10, move)
     drain(app)
     app.operations.queues.deleting("old", WaitingFilter()).run()
     assert (app.operations.queues.get("celery").timers, result.state) == (1, "PENDING")

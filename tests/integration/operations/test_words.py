@@ -17,6 +17,7 @@ from celeriac.operations.state_words import STATE_WORDS
 from celeriac.testing.worker import start_worker
 from support.console import runs_of
 from support.memory_app import drain, plain_environment
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -145,3 +146,31 @@ def test_a_retry_without_an_error_is_recorded_in_words(app):
         for text in (*RETRIES, *RAISED):
             run = runs_of(app, poll.delay(text).id)[0]
             assert (run.state, run.outcome) == ("RETRY", text)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "retry --all",
+        "failures delete --all",
+        "queues run-now celery --all",
+        "queues delete celery --all",
+        "queues move celery --to other --all",
+    ],
+)
+def test_a_dry_run_lists_the_first_of_its_tasks(app, command, capsys):
+    @app.task(name="charge", shared=False)
+    def charge(tenant, card):
+        raise ValueError("declined")
+
+    app.conf.task_hidden_arguments = ["card"]
+    is_delayed = command.startswith("queues")
+    ids = {charge.apply_async(["acme", "s3cret"], countdown=3600 if is_delayed else None).id for _ in range(23)}
+    if not is_delayed:
+        with start_worker(app):
+            eventually(lambda: app.operations.queues.get("celery").failed == 23)
+
+    heading, *rows, more, reply = printed(app, capsys, *command.split(), "--dry-run").splitlines()
+    assert (heading, more, " 23 " in reply) == ("Selected:", "  and 3 more", True)
+    assert len({row.split()[0] for row in rows} & ids) == 20
+    assert all("charge(tenant='acme'" in row and "s3cret" not in row for row in rows)

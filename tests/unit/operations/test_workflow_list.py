@@ -9,7 +9,7 @@ import pytest
 from cryptography.fernet import Fernet
 
 from celeriac import Celeriac, chain, chord, durable, group
-from celeriac.operations import FailureFilter, InvalidArgument, NotFound, WorkflowCount, WorkflowFilter
+from celeriac.operations import FailureFilter, InvalidArgument, NotFound, WaitingFilter, WorkflowCount, WorkflowFilter
 from celeriac.operations.workflows import listing
 from celeriac.result import Progress
 from celeriac.testing import Sandbox
@@ -410,19 +410,93 @@ def test_a_filter_that_matches_only_a_member_lists_its_workflow_and_changes_noth
     caller = outer(flow("event", "wanted")).delay()
     sandbox.drain()
     workflows = app.operations.workflows
+    (called_id,) = app.operations.tasks.journal(caller.id).wait.task_ids
 
     (row,) = workflows.list(WorkflowFilter(search="key=wanted", state="failed")).workflows
-    assert (row.id, row.name, row.is_found_by_member) == (members.id, "group of work", True)
+    assert (row.id, row.name, row.found_by_id) == (members.id, "group of work", members[0].id)
     (row,) = workflows.list(WorkflowFilter(search="key=wanted", awaits="approval")).workflows
-    assert (row.id, "key='wanted'" in row.waits_for, row.is_found_by_member) == (caller.id, True, True)
+    assert (row.id, "key='wanted'" in row.waits_for, row.found_by_id) == (caller.id, True, called_id)
 
-    for awaits, found in ((None, members), ("approval", caller)):
+    for awaits, found, task_id in ((None, members, members[0].id), ("approval", caller, called_id)):
         report = workflows.cancelling(WorkflowFilter(search="key=wanted", awaits=awaits)).run()
         assert (report.count, [*report.left_out]) == (0, [found.id])
         assert "key='wanted') matches" in report.left_out[found.id]
+        assert report.left_out[found.id].endswith(task_id)
 
-    report = workflows.retrying(WorkflowFilter(search="key=wanted")).run()
-    assert (report.count, [*report.left_out]) == (0, [members.id])
+
+MEMBER_SHAPES = {
+    "task": lambda failing, work: failing,
+    "first step": lambda failing, work: failing | work(),
+    "middle step": lambda failing, work: work() | failing | work(),
+    "last step": lambda failing, work: work() | failing,
+}
+
+
+@pytest.mark.parametrize("has_body", [False, True], ids=["group", "chord"])
+@pytest.mark.parametrize("shape", MEMBER_SHAPES)
+def test_a_filter_retries_a_canvas_only_if_it_matches_all_of_its_failed_steps(app, sandbox, work, shape, has_body):
+    def send(*keys):
+        members = [MEMBER_SHAPES[shape](work("fail", key), work) for key in keys]
+        members.append(work())
+        return (chord(members, work()) if has_body else group(members)).delay().id
+
+    shared_ids = {send("acme", "globex"), send("globex", "acme")}
+    own_ids = {send("acme"), send("acme", "acme"), (work() | work("fail", "acme") | work()).delay().id}
+    sandbox.drain()
+    workflows = app.operations.workflows
+
+    for words in ("key=acme", "acme"):
+        report = workflows.retrying(WorkflowFilter(search=words)).preview()
+        assert (set(report.subjects), set(report.left_out)) == (own_ids, shared_ids)
+    assert workflows.retrying(WorkflowFilter(search="unreadable")).preview().count == 5
+
+    workflows.retrying(WorkflowFilter(search="key=acme")).run()
+    waiting = app.operations.queues.peek("celery")
+    assert [each.message.args for each in waiting] == ["('fail', 'acme')"] * 4
+
+
+@pytest.mark.parametrize("has_body", [False, True], ids=["group", "chord"])
+def test_a_filter_retries_no_other_member_of_a_group_of_chords(app, sandbox, work, has_body):
+    members = [work() | group(work("fail", key), work()) | work() for key in ("acme", "globex")]
+    (chord(members, work()) if has_body else group(members)).delay()
+    sandbox.drain()
+
+    report = app.operations.workflows.retrying(WorkflowFilter(search="key=acme")).run()
+    # Without a body, no message of a member names the outer group, so each member is a canvas of its own.
+    assert (report.count, len(report.left_out)) == ((0, 1) if has_body else (1, 0))
+    assert "globex" not in repr(app.operations.queues.peek("celery"))
+
+
+@pytest.mark.parametrize("settings", [{"task_hidden_arguments": ["card"]}], ids=["hidden"])
+def test_an_action_names_the_workflows_about_which_its_search_cannot_tell(app, sandbox, work, flow):
+    ids = {(work("fail", card=CARD) | work()).delay().id, flow("fail", card=CARD).delay().id}
+    sandbox.drain()
+
+    for action in (app.operations.workflows.cancelling, app.operations.workflows.retrying):
+        report = action(WorkflowFilter(search=f"card={CARD}")).run()
+        assert (report.count, set(report.left_out)) == (0, ids)
+
+
+def test_without_the_history_a_graph_has_the_name_of_its_row_and_a_lower_bound(app, sandbox, work):
+    failed = group(work(what) | work() for what in ("succeed", "fail", "succeed")).delay()
+    succeeded = chord([work(), work()], work()).delay()
+    sandbox.drain()
+
+    graphs = [app.operations.workflows.graph(each.id) for each in (failed, succeeded)]
+    assert [graph.is_size_exact for graph in graphs] == [False, False]
+    assert graphs[0].canvas_name == rows_of(app)[failed.id].name
+
+
+def test_the_timers_of_durable_tasks_are_not_selected_as_delayed(app, sandbox, work, flow):
+    sleeping = flow("time").delay()
+    delayed = work().apply_async(countdown=DAY_S)
+    sandbox.drain()
+    queues = app.operations.queues
+    wanted = WaitingFilter(state="delayed")
+
+    assert [each.message.id for each in queues.search("celery", wanted).tasks] == [delayed.id]
+    assert queues.get("celery").delayed == queues.deleting("celery", wanted).run().count == 1
+    assert [*rows_of(app)] == [sleeping.id]
 
 
 def test_a_row_has_the_error_that_a_member_of_a_called_task_retries(app, sandbox, work, outer):
@@ -483,7 +557,8 @@ def test_a_note_appears_only_where_it_applies(app, sandbox, work, flow):
 
     work().apply_async(countdown=DAY_S)
     states = [None, "failed", "running", "suspended", "succeeded", "cancelled"]
-    assert [state for state in states if has_note("no worker has started", state=state)] == [None, "running"]
+    assert [state for state in states if has_note("no worker has started", state=state)] == ["running"]
+    assert has_note("no worker has started", task="work")
     assert [state for state in states if not has_note("--task-history", state=state)] == ["failed", "suspended"]
     assert not has_note("", awaits="approval")
 

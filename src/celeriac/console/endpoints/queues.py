@@ -19,7 +19,7 @@ from celeriac.console.endpoint import Name, action, query
 from celeriac.operations import BulkAction, WaitingFilter
 from celeriac.operations.monitoring.activity import Period
 from celeriac.operations.tasks.listing import listed_waiting
-from celeriac.operations.waiting.actions import DELETING_QUEUE, DelayedFilter, InEachQueue
+from celeriac.operations.waiting.actions import DELETING_QUEUE, InEachQueue
 from celeriac.operations.waiting.limits import describe_return_of_calls
 
 _COUNTS_SHOWN = 10
@@ -137,9 +137,7 @@ def _selected(
 
     # Selected by a filter, in one queue or in all.
     if match is not None:
-        # `DelayedFilter` leaves out the timers of durable tasks, which the console lists as workflows, not as delayed.
-        kind = DelayedFilter if match.state == "delayed" else WaitingFilter
-        selection = kind(**asdict(match))
+        selection = WaitingFilter(**asdict(match))
         if queue is not None:
             return make_action(queue, selection)
         # `DELETING_QUEUE` is an internal queue that holds deleted tasks until their states are stored.

@@ -55,6 +55,8 @@ def task(
         "arguments": None if found.args is None else arguments[:TEXT_CHARS_MAX],
         "parent_id": found.parent_id,
         "workflow_id": found.workflow_id,
+        "canvas_name": found.canvas_name,
+        "canvas_arguments": found.canvas_arguments,
         "is_group": found.is_group,
         "state": found.state,
         "why": {"kind": why.kind, "text": why.sentence, "task_id": other_id},

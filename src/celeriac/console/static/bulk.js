@@ -41,14 +41,15 @@ const warningLine = ([text, tasks]) => h("p.warning", h("b", `${count(tasks, "ta
 const skippedLines = ({ skipped }) =>
   Object.entries(skipped).slice(0, IDS_SHOWN_MAX).map(([id, why]) => h("p", h("span.mono", id), `: ${sentence(why)}`));
 
-/** The lines for the first entries of an object, and one that counts the others. */
-function firstLines(entries, toLine) {
+/** The lines for the first entries of an object, and one that counts the others. The object may have fewer than `total`. */
+function firstLines(entries, toLine, total = 0) {
   const all = Object.entries(entries);
   const lines = all.slice(0, IDS_SHOWN_MAX).map(toLine);
-  return all.length > lines.length ? [...lines, h("p.faint", `and ${number(all.length - lines.length)} more`)] : lines;
+  const more = Math.max(all.length, total) - lines.length;
+  return lines.length && more ? [...lines, h("p.faint", `and ${number(more)} more`)] : lines;
 }
 
-const subjectLines = ({ subjects }) => firstLines(subjects, ([id, text]) => h("p.mono", { title: id }, text));
+const subjectLines = ({ subjects, count: total }) => firstLines(subjects, ([id, text]) => h("p.mono", { title: id }, text), total);
 const leftOutLines = ({ leftOut }) => firstLines(leftOut, ([id, why]) => h("p.warning", h("b", "Left out: "), h("span.mono", id), `. ${sentence(why)}`));
 
 /** Ask for the `field` of an action, a label and an element with a name. Return its value by that name, or null. */

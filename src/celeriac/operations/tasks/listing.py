@@ -39,7 +39,7 @@ from celeriac.operations.messages import TaskMessage, describe_message, listing_
 from celeriac.operations.monitoring.workers import ActiveTask, WorkerOperations
 from celeriac.operations.state_words import RESERVED, RUNNING, kept_state
 from celeriac.operations.task_state import evidence_of_letters, state_of
-from celeriac.operations.waiting.actions import DELETING_QUEUE, DelayedFilter, Matcher, WaitingFilter
+from celeriac.operations.waiting.actions import DELETING_QUEUE, Matcher, WaitingFilter
 from celeriac.operations.waiting.queues import QueueOperations, WaitingTask, describe_waiting, state_of_waiting
 from celeriac.operations.waiting.selection import CallMatcher, key_names
 
@@ -282,8 +282,7 @@ class TaskList:
                 "that needs SQLite, Redis, PostgreSQL or MySQL"
             )
 
-        kind = DelayedFilter if state == "delayed" else WaitingFilter
-        wanted = kind(state=state, task=selection.task, search=selection.search)
+        wanted = WaitingFilter(state=state, task=selection.task, search=selection.search)
         queues = self._queue_counts(selection)
         if not self._queues.can_search():
             return _part_of(self._peeked(queues, wanted), limit, cursor)

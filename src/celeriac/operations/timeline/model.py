@@ -54,7 +54,7 @@ class TimelineRow(Struct, frozen=True, kw_only=True):
     name: str
     """Empty for a task whose name is not known."""
     state: str
-    """A state of a task, or TIMED_OUT or UNFINISHED. Empty for an event and for folded rows."""
+    """A state of a task, or TIMED_OUT, UNFINISHED or REPLACED. Empty for an event and for folded rows."""
     started_at: float | None = None
     """None if it has not started, or if that is not known."""
     ended_at: float | None = None

@@ -18,7 +18,7 @@ from celeriac._core.model.states import FAILURE, IGNORED, RETRY, REVOKED, SUCCES
 from celeriac._core.monitoring.history import INTERRUPTED
 from celeriac._features.durable.journals.views import JournalEntry, JournalEvent, JournalView
 from celeriac._features.durable.rules import MEMBERS_KEY, StepOutcome, is_forgotten_block, undone_block
-from celeriac.operations.state_words import RUNNING, TIMED_OUT, UNFINISHED, count_states
+from celeriac.operations.state_words import REPLACED, RUNNING, TIMED_OUT, UNFINISHED, count_states
 from celeriac.operations.tasks.details import TaskAttempt, TaskDetails
 from celeriac.operations.timeline.model import Mark, TimelineRow
 
@@ -81,7 +81,7 @@ def attempt_rows(task: TaskDetails, marks: Sequence[Mark]) -> list[TimelineRow]:
     rows = []
     for attempt in task.attempts:
         run = attempt.run
-        row = _attempt_row(attempt.number, run.state, run.started_at, run.worker)
+        row = _attempt_row(attempt.number, REPLACED if run.is_replaced else run.state, run.started_at, run.worker)
         is_error = run.state not in {SUCCESS, IGNORED}
         rows.append(
             replace(

@@ -12,4 +12,5 @@ sources:
 
 `canvases.py` explains a task by the rest of its canvas, and `graph.py` finds the tasks of one canvas and their order.
 Both read the task history. That is a moment behind, so `failed_steps.py` reads the failed steps from the broker too.
+`queued_steps.py` searches the queues for the waiting ones.
 """

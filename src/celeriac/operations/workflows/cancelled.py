@@ -81,7 +81,7 @@ class CancelledWorkflows:
             started_at=record.started_at,
             progress=Progress(record.succeeded, record.total),
         )
-        step = ShownStep(None, [record.end_name, *(each.name for each in record.failed)], is_member=False)
+        step = ShownStep(None, [record.end_name, *(each.name for each in record.failed)])
         return self._query.compare_canvas(candidate, row, identity_of_record(record), step)
 
     def durable_tasks(self, position: str | None) -> Iterator[Candidate]:

@@ -101,9 +101,9 @@ class WorkflowGraph(Struct, frozen=True):
     size: int = 0
     """The number of tasks in the canvas. It is the one that the history has, or else `total`."""
     is_size_exact: bool = True
-    """If not, the canvas has at least `size` tasks, because not all waiting messages could be read."""
+    """If not, the canvas has at least `size` tasks, because there is no history, or not all waiting messages were read."""
     canvas_name: str = ""
-    """The name of the whole canvas, as in `WorkflowSummary`. Empty without the history."""
+    """The name of the whole canvas, as in `WorkflowSummary`. Without the history, it is empty unless a failure is kept."""
     canvas_arguments: str | None = None
 
 
@@ -190,6 +190,7 @@ def build_graph(
     folded = _fold_siblings(tasks, task_id) if fold else [*tasks.values()]
     nodes = _nearest_nodes(folded, _columns(tasks), task_id)
 
+    has_history = connections.has_history()
     return WorkflowGraph(
         total=total,
         states=dict(Counter(task.state for task in tasks.values())),
@@ -198,9 +199,9 @@ def build_graph(
         name=tasks[task_id].name,
         is_group=is_group,
         failed=sorted(failed, key=lambda step: step.failed_at)[:STEPS_MAX],
-        has_history=connections.has_history(),
+        has_history=has_history,
         size=total,
-        is_size_exact=not collector.is_cut_off,
+        is_size_exact=has_history and not collector.is_cut_off,
     )
 
 

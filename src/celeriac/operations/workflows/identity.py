@@ -6,7 +6,8 @@ itself. Any other canvas has no arguments, because its members may work for diff
 | The canvas | Its name |
 |---|---|
 | It began with one call. | ``shop.reserve`` |
-| It began with a group. | ``group of shop.measure → shop.invoice``, or ``group of shop.mail`` if it ends with that task too |
+| It began with a group. | ``237 × shop.measure → shop.invoice``, or ``30 × shop.mail`` if it ends with that task too |
+| Its members differ, or were not counted. | ``group of shop.measure → shop.invoice`` |
 | Its start is not known. | ``… → shop.ship``, or ``group of shop.mail`` if it ends in a group |
 """
 
@@ -43,7 +44,8 @@ def identity_of_record(record: WorkflowRecord) -> CanvasIdentity:
         return CanvasIdentity(first.name, (first.name, first.task), ShownCall(first.task, first.args, first.kwargs))
 
     tasks = _listed(first.name, record.end_name)
-    return CanvasIdentity(f"group of {' → '.join(tasks)}" if tasks else "group", tasks)
+    members = "group of" if first.member_count is None else f"{first.member_count:,} ×"
+    return CanvasIdentity(f"{members} {' → '.join(tasks)}" if tasks else "group", tasks)
 
 
 def identity_of_step(message: Message, position: WorkflowPosition, record: WorkflowRecord | None) -> CanvasIdentity:

@@ -9,12 +9,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._core.model.errors import InvalidArgument
-from celeriac._core.model.message import Message
+from celeriac._core.model.message import DeadLetter, Message
 from celeriac._core.model.states import FAILURE, REVOKED, SUCCESS, SUSPENDED
 from celeriac._core.monitoring.search import Match
 from celeriac._core.monitoring.shown_calls import ShownCall
 from celeriac.operations.connections import Connections
-from celeriac.operations.messages import describe_message
+from celeriac.operations.messages import describe_message, error_text
 from celeriac.operations.state_words import DEAD, PARKED, RUNNING
 from celeriac.operations.waiting.selection import CallMatcher
 from celeriac.operations.workflows.identity import CanvasIdentity
@@ -37,8 +37,8 @@ class ShownStep(Struct, frozen=True):
     """None if it is not known."""
     tasks: Collection[str]
     """The names of the failed tasks and of the last one."""
-    is_member: bool
-    """Whether the task is a member of a group."""
+    id: str = ""
+    """That of the task with this call."""
 
 
 class WorkflowQuery:
@@ -104,10 +104,14 @@ class WorkflowQuery:
     def _found_by_step(self, row: WorkflowSummary, tasks: Collection[str], step: ShownStep) -> WorkflowSummary:
         needs_arguments = self.compare(row, tasks, None) is not Match.YES
         if step.call is not None and (needs_arguments or self._calls):
-            found_by = self.describe_call(step.call)
-        else:
-            found_by = self.wanted.task or "a failed task"
-        return replace(row, found_by=found_by, is_found_by_member=step.is_member and needs_arguments)
+            return replace(row, found_by=self.describe_call(step.call), found_by_id=step.id)
+        return replace(row, found_by=self.wanted.task or "a failed task")
+
+    def finds_failure(self, canvas: WorkflowSummary, letter: DeadLetter) -> bool:
+        """Return whether the words would find a canvas by this one of its failed steps."""
+        origin = None if letter.error is None else letter.error.origin
+        raised_by = None if origin is None else self.describe_call(ShownCall(origin.task, origin.args, origin.kwargs))
+        return self._calls.compare(letter.message, canvas.id, canvas.name, error_text(letter), raised_by) is Match.YES
 
     def describe_call(self, call: Message | ShownCall) -> str:
         """Return a text such as ``shop.mail(tenant='acme')``."""

@@ -49,8 +49,8 @@ class WorkflowSummary(Struct, frozen=True, kw_only=True):
     name: str
     """That of a durable task, or of the one call that has begun a canvas.
 
-    Any other canvas is named by its shape, as in ``group of shop.measure → shop.invoice``. If its start is not known, the
-    name is like ``… → shop.ship``.
+    Any other canvas is named by its shape, as in ``237 × shop.measure → shop.invoice``, or with ``group of`` in place of
+    a number that is not known. If its start is not known, the name is like ``… → shop.ship``.
     """
     arguments: str | None = None
     """Those of that call, such as ``order=7``. None if they are not known, or if the canvas began with a group."""
@@ -87,8 +87,8 @@ class WorkflowSummary(Struct, frozen=True, kw_only=True):
     A cancellation by that filter leaves it out. A durable task has its own call here if it is a step of a canvas that it
     has not begun, because its cancellation would end the later steps too.
     """
-    is_found_by_member: bool = False
-    """Whether that task is a member of a group or of a call. A retry by that filter then leaves it out too."""
+    found_by_id: str = ""
+    """The id of that task, if it is known."""
     can_retry: bool = False
     """Whether a failure of it is kept, and it has not given up."""
 
@@ -109,6 +109,8 @@ class WorkflowPage(Struct, frozen=True, kw_only=True):
     """Whether the search has left a part of the list after reading as much as one page may. `cursor` goes on there."""
     unreadable: int = 0
     """How many more workflows may match, although the search cannot tell."""
+    unreadable_ids: Sequence[str] = ()
+    """The ids of those among them that have a row."""
     unknown_ids: Sequence[str] = ()
     """The canvases that may have the wanted arguments, because they have no known first call that says otherwise."""
     notes: Sequence[str] = ()

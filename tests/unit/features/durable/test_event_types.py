@@ -89,6 +89,26 @@ def test_a_shape_refuses_nothing_that_a_wait_would_take():
         assert_refuses_only_what_the_codec_does(annotation, refuses=False)
 
 
+def test_a_shape_takes_a_boolean_for_a_number_exactly_where_a_wait_does():
+    def in_dataclass(annotation):
+        return make_dataclass("Holder", [("by", annotation)])
+
+    cases = [(Form, {"by": True}), (Renamed, {"by": True}), (in_dataclass(Form), {"by": {"by": True}})]
+    for number in (int, float, int | None, int | bool):
+        cases += [
+            (number, True),
+            (list[number], [True]),
+            (in_dataclass(number), {"by": True}),
+            (in_dataclass(list[number]), {"by": [True]}),
+            (list[in_dataclass(number)], [{"by": True}]),
+            (in_dataclass(number) | None, {"by": True}),
+        ]
+
+    for annotation, value in cases:
+        shape = msgspec.msgpack.decode(encode_event_type(annotation, with_choices=True), type=EventType).shape
+        assert (not find_misfit(shape, value, "value")) == codec_of(annotation).fits(value), (annotation, shape)
+
+
 def test_a_shape_leaves_conversions_and_validators_to_pydantic():
     pydantic = pytest.importorskip("pydantic")
 

@@ -21,6 +21,8 @@ SEED_PROPERTY = "celeriac_seed"
 
 The messages of those members do not name each other, so the index of workflows computes their ids from the seed.
 """
+MEMBERS_PROPERTY = "celeriac_members"
+"""The property with the size of the group that a workflow begins with, on its first message, for the workflow's name."""
 
 _BLOCK_CHARS = 17
 _LOW_BITS = 14

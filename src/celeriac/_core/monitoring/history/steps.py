@@ -20,7 +20,7 @@ single message:
 
 A task is the *start* of its workflow if it has the first derived id or, with an id that the sender has chosen, no parent.
 
-The body of a chord carries the group id of its header, as the members do, and no message has the size of a group. The
+The body of a chord carries the group id of its header, as the members do, and its members lack the size of a group. The
 order of derived ids (`celeriac._core.model.workflows.derived_ids`) settles both. In ``chord([a, b], c)``, the tasks ``a``
 and ``b`` have the positions 0 and 1 in their block, the group has 2, and ``c`` has 3. So a task is a member if its id
 sorts before that of its group, and is the last member if it comes directly before it.
@@ -40,12 +40,20 @@ from celeriac._core.model.marks.durable import NOTIFY_TASK, Caller, caller_of
 from celeriac._core.model.marks.internal_tasks import UNLISTED_TASKS
 from celeriac._core.model.message import Head, Message
 from celeriac._core.model.workflows.canvas import Chain, Chord, Expression, Group, Leaf, is_empty, parts_of
-from celeriac._core.model.workflows.derived_ids import SEED_PROPERTY, block_of, in_same_block, is_derived, position_of
+from celeriac._core.model.workflows.derived_ids import (
+    MEMBERS_PROPERTY,
+    SEED_PROPERTY,
+    block_of,
+    in_same_block,
+    is_derived,
+    position_of,
+)
 from celeriac._core.monitoring.history.runs import WorkflowStep
 from celeriac._core.monitoring.history.workflows import WorkflowPosition
 from celeriac._core.wire.signatures import expression_of, iter_task_ids
 
 _NESTING_MAX = 200
+_MEMBERS_MAX = 2**32
 _KNOWN_MAX = 1000
 """Small, because positions stay after their workflows have ended. A forgotten one only costs decoding a message."""
 
@@ -188,6 +196,12 @@ def position_of_single(request: RequestFields) -> WorkflowPosition | None:
     if request.replaced_task_nesting:
         return WorkflowPosition(request.id, request.task, "single", is_replacement=True)
     return WorkflowPosition(request.id, request.task, "single", total=1, start="call")
+
+
+def member_count_in(request: RequestFields) -> int | None:
+    """Return the size of the group that a workflow begins with, if this is the message that has it."""
+    count = request.properties.get(MEMBERS_PROPERTY)
+    return count if type(count) is int and 0 < count < _MEMBERS_MAX else None
 
 
 def count_added_tasks(replaced: RequestFields, sent: Sequence[RequestFields]) -> int:

@@ -65,6 +65,12 @@ _SIMPLE_SHAPES: Mapping[str, Shape] = {
     "TupleType": Shape("tuple", ("list",)),
 }
 """By the name of the class with which msgspec describes a type."""
+_MODEL_SHAPES: Mapping[str, Shape] = {
+    **_SIMPLE_SHAPES,
+    "IntType": Shape("int", ("int",)),
+    "FloatType": Shape("float", ("float", "int")),
+}
+"""The same within a dataclass or a struct. msgspec converts those, and takes no bool for a number."""
 _COERCED_KINDS = ("str", "int", "float", "bool")
 """What pydantic may turn into a number or a boolean."""
 
@@ -87,30 +93,35 @@ class ShapeReader:
 
         try:
             if _CAN_INSPECT and _has_known_rules(annotation):
-                return self._of_info(infos.type_info(annotation), depth)
+                return self._of_info(infos.type_info(annotation), depth, _SIMPLE_SHAPES)
         except Exception:  # noqa: BLE001, S110 - the libraries evaluate annotations, which are user code
             pass
         return Shape(getattr(annotation, "__name__", "Any"))
 
-    def _of_info(self, info: infos.Type, depth: int) -> Shape:
-        """Return the shape of a type as msgspec describes it."""
+    def _of_info(self, info: infos.Type, depth: int, simple: Mapping[str, Shape]) -> Shape:
+        """Return the shape of a type as msgspec describes it. `simple` has the shapes of the types without parts."""
         if isinstance(info, infos.Metadata):
-            return self._of_info(info.type, depth)
+            return self._of_info(info.type, depth, simple)
         if isinstance(info, infos.UnionType):
-            return Shape(members=tuple(self._of_info(member, depth) for member in info.types))
+            return Shape(members=tuple(self._of_info(member, depth, simple) for member in info.types))
         if isinstance(info, infos.LiteralType):
             return self._of_choices("Literal", info.values)
         if isinstance(info, infos.CollectionType):
-            return Shape("list", ("list",), item=self._of_info(info.item_type, depth - 1) if depth else None)
+            return Shape("list", ("list",), item=self._of_info(info.item_type, depth - 1, simple) if depth else None)
         if isinstance(info, (infos.StructType, infos.DataclassType, infos.TypedDictType)):
-            return self._of_fields(info, depth)
+            return self._of_fields(info, depth, simple)
         if isinstance(info, (infos.EnumType, infos.CustomType, infos.NamedTupleType)):
             return self._of_class(info.cls, depth)
 
         info_name = type(info).__name__  # such as ``DateType``
-        return _SIMPLE_SHAPES.get(info_name) or Shape(info_name.removesuffix("Type").lower())
+        return simple.get(info_name) or Shape(info_name.removesuffix("Type").lower())
 
-    def _of_fields(self, info: infos.StructType | infos.DataclassType | infos.TypedDictType, depth: int) -> Shape:
+    def _of_fields(
+        self,
+        info: infos.StructType | infos.DataclassType | infos.TypedDictType,
+        depth: int,
+        simple: Mapping[str, Shape],
+    ) -> Shape:
         cls: Any = typing.get_origin(info.cls) or info.cls
         if is_pydantic(cls):  # which library converts a pydantic dataclass depends on where it stands
             return Shape(cls.__name__)
@@ -121,11 +132,13 @@ class ShapeReader:
         required = {field.name for field in fields if field.required}
         if isinstance(info, infos.TypedDictType):  # a codec misses `Required` in an annotation that is a string
             required &= cls.__required_keys__
+        else:
+            simple = _MODEL_SHAPES
 
         return Shape(
             cls.__name__,
             ("dict",),
-            fields={field.encode_name: self._of_info(field.type, depth - 1) for field in fields},
+            fields={field.encode_name: self._of_info(field.type, depth - 1, simple) for field in fields},
             optional=tuple(field.encode_name for field in fields if field.name not in required),
         )
 

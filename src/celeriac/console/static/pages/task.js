@@ -159,9 +159,12 @@ function resultOf({ state, result, attempts }) {
 function values(task) {
   // A failure names the call that has failed, with its arguments.
   const isInFailure = (task.failure ?? task.retrying)?.task_id === task.id;
+  // The id of a canvas is also that of its last task. A task that has replaced itself is the canvas's own first call.
+  const hasLastTask = task.canvas_name && !task.is_group && !task.rows.some((row) => row.state === "REPLACED");
   const isCustomState = task.result && !task.progress && !["SUCCESS", "FAILURE", "REVOKED", "RETRY", "STARTED", "PENDING"].includes(task.result.state);
   const rows = [
-    ["Arguments", !isInFailure && task.arguments],
+    ["Arguments", task.canvas_name ? task.canvas_arguments : !isInFailure && task.arguments],
+    ["Last task", hasLastTask && (task.arguments === null ? task.name : `${task.name}(${task.arguments})`)],
     ["Result", resultOf(task)],
     ["Cause", task.result?.state === "REVOKED" && task.result.text],
     [`State ${task.result?.state}`, isCustomState && task.result.text],
@@ -233,7 +236,7 @@ function reason({ id, why, progress }) {
 }
 
 function head(page, task) {
-  const name = `${task.is_group ? "Group of " : ""}${task.name ?? "Unknown name"}`;
+  const name = task.canvas_name ?? `${task.is_group ? "Group of " : ""}${task.name ?? "Unknown name"}`;
   const title = h("div", h("div.inline", h("h2.whole", name), stateBadge(task.state)), h("div.mono.faint", task.id));
   // A task that is tried again, or that others of its group hold up, has both a failure and a reason.
   const hasReason = !task.failure || !["step_failed", "dead_letter"].includes(task.why.kind);
