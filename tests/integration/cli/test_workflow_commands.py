@@ -245,7 +245,11 @@ def test_the_suggested_command_resumes_a_failed_canvas(app, run, tmp_path, comma
     assert "Error: ValueError: unreadable" in words_of(shown.out)
     assert shown.suggestion("Retry it with") == ["retry", last.id]
     for step in (last.parent, last.parent.parent):
-        assert run(*run(command, step.id).suggestion("Retry it with"), "--dry-run").out.startswith("Would retry 1 ")
+        assert (
+            run(*run(command, step.id).suggestion("Retry it with"), "--dry-run")
+            .out.splitlines()[-1]
+            .startswith("Would retry 1 ")
+        )
 
     (tmp_path / "repaired").touch()
     assert run("retry", last.id) == ("Retried 1 workflow.\n", "")
@@ -259,7 +263,8 @@ def test_a_retry_counts_workflows_and_tasks(app, run, tmp_path):
     plain.get(WAIT_S, propagate=False)
     ids = ("doc-corrupt", last.id, plain.id)
 
-    assert run("retry", *ids, "--dry-run").out == "Would retry 2 workflows and 1 task.\n"
+    heading, *rows, reply = run("retry", *ids, "--dry-run").out.splitlines()
+    assert (heading, len(rows), reply) == ("Selected:", 3, "Would retry 2 workflows and 1 task.")
     answer = run("retry", *ids, "--dry-run", "--json").json()
     assert (answer["count"], answer["workflow_count"]) == (3, 2)
 

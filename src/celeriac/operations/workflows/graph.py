@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK, UNLISTED_TASKS
 from celeriac._core.model.message import CountLimits, DeadLetter, Head, Message, PeekedMessage
-from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, SUCCESS
+from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, REVOKED, SUCCESS
 from celeriac._core.monitoring.history import TaskRun, WorkflowStep
 from celeriac._core.monitoring.history.workflows import STEPS_MAX, is_failure
 from celeriac._features.durable.journals.messages import without_spent_timers
@@ -332,6 +332,7 @@ class _Collector:
         failed = [task for task in self._tasks.values() if task.failure or task.state in {FAILURE, DEAD}]
         letters = {**known, **self._connections.letters([task.id for task in failed[:_TASKS_MAX]], may_scan=True)}
         self._decide_states([letters[task.id] for task in failed if task.id in letters and task.state in FAILED_STATES])
+        self._find_cancelled([task for task in failed if task.id not in letters and task.state == FAILURE])
 
         for number, task in enumerate(failed):
             letter = letters.get(task.id)
@@ -341,6 +342,13 @@ class _Collector:
                 task.failure = replace(task.failure, can_retry=True) if task.failure else letter_step(letter)
                 if number < _SIBLINGS_MAX:
                     self._add_steps(steps_after(self._connections.app, letter.message))
+
+    def _find_cancelled(self, tasks: Sequence[_Task]) -> None:
+        """Correct the states of failed steps that a cancellation has ended. It deletes their letters, and adds no run."""
+        for task, record in zip(tasks, self._connections.many_records([task.id for task in tasks]), strict=True):
+            if record is not None and record.state == REVOKED:
+                task.state = REVOKED
+                task.failure = None
 
     def _decide_states(self, letters: Sequence[DeadLetter]) -> None:
         """Correct the states of the tasks with these letters, which may have been cancelled or have succeeded since."""
