@@ -49,7 +49,8 @@ def test_a_failed_workflow_is_found_retried_and_leaves_the_list(page, shop, tmp_
 
     row.get_by_role("link", name="add", exact=True).click()
     expect(page.locator(".heading")).to_contain_text(order.id)
-    expect(page.locator(".heading h2")).to_have_text("hold")
+    expect(page.locator(".heading h2")).to_have_text("add")
+    expect(page.locator(".values div", has_text="Last task")).to_contain_text("hold")
     expect(page.locator(".node[data-failed]")).to_contain_text("reviewed")
     check_widths(page, "failed-workflow")
     stock.write_text("1")

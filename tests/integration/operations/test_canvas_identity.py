@@ -389,3 +389,14 @@ def test_on_rabbitmq_a_cancelled_canvas_is_marked_before_a_worker_has_received_i
         with working(app, "late"):
             becomes(lambda: [*rows_of(app, state="cancelled")], [result.id])
         assert done == [("export", "acme")]
+
+
+def test_a_row_names_the_pause_that_holds_it_behind_the_tasks_of_others(app):
+    with app.batch():
+        for _ in range(237):
+            app.signature("upload").delay()
+    app.operations.queues.pause("late")
+    (app.signature("export", ("acme",)) | app.signature("upload")).delay()
+
+    with working(app, "celery"):
+        becomes(lambda: [row.held_by for row in rows_of(app).values()], ["the pause of the queue 'late'"])

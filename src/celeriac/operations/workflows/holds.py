@@ -16,8 +16,8 @@ from celeriac.operations.messages import canvas_position_of
 from celeriac.result.diagnosis import Explainer
 
 _QUEUES_MAX = 10
-_MESSAGES_MAX = 200
-"""How many ready messages of a queue are read, and how many delayed ones."""
+_MESSAGES_MAX = 2000
+"""How many ready messages are read, and how many delayed ones. The queues share that number equally."""
 
 
 def find_holds(connections: Connections, workflow_ids: Mapping[str, str]) -> dict[str, str]:
@@ -61,6 +61,8 @@ def _front_messages(connections: Connections) -> Iterator[tuple[Depth, PeekedMes
         depths = [depth for depth, counts in counted if depth.paused or counts.blocked]
 
     admin = connections.admin()
-    for depth in depths[:_QUEUES_MAX]:
-        views = [*admin.peek(depth.queue, _MESSAGES_MAX, "ready"), *admin.peek(depth.queue, _MESSAGES_MAX, "delayed")]
+    depths = depths[:_QUEUES_MAX]
+    for depth in depths:
+        limit = _MESSAGES_MAX // len(depths)
+        views = [*admin.peek(depth.queue, limit, "ready"), *admin.peek(depth.queue, limit, "delayed")]
         yield from ((depth, view) for view in views if not is_timer(view))
