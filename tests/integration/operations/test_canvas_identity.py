@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac, chain, chord, durable, group
+from celeriac._core.monitoring.history.workflows import StepEvent, WorkflowPosition
 from celeriac.cli import main
 from celeriac.operations import InvalidArgument, NotFound, WorkflowFilter
 from celeriac.testing.worker import start_worker
@@ -400,3 +401,19 @@ def test_a_row_names_the_pause_that_holds_it_behind_the_tasks_of_others(app):
 
     with working(app, "celery"):
         becomes(lambda: [row.held_by for row in rows_of(app).values()], ["the pause of the queue 'late'"])
+
+
+def test_a_canvas_stays_cancelled_if_the_history_gets_its_failure_afterwards(app):
+    earlier = app.signature("export").delay()
+    with working(app, "celery"):
+        eventually(lambda: app.history.runs(earlier.id), WAIT_S)
+
+    result = (app.signature("export", ("broken",)) | app.signature("upload")).delay()
+    with working(app, "celery", task_history=False):
+        becomes(lambda: [*rows_of(app, state="failed")], [result.id])
+    failed_at = rows_of(app)[result.id].ended_at
+
+    assert app.operations.workflows.cancelling(result.id).run().count == 1
+    late = StepEvent(failed_at, result.parent.id, "export", "FAILURE", WorkflowPosition(result.id, "upload"))
+    app.history.workflow_index().add([late])
+    assert (rows_of(app), [*rows_of(app, state="cancelled")]) == ({}, [result.id])

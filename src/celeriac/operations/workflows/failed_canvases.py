@@ -16,6 +16,7 @@ from celeriac._core.monitoring.history.workflows import StepEvent, WorkflowRecor
 from celeriac._core.runtime.batches import batched
 from celeriac.operations.bulk import PAGE_SIZE
 from celeriac.operations.connections import Connections
+from celeriac.operations.messages import canvas_position_of
 from celeriac.operations.task_state import begun_journals
 from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.waiting.ending import CallEnder
@@ -56,14 +57,25 @@ class FailedSteps:
         for letters in batched(self.letters, PAGE_SIZE):
             CallEnder(connections, tasks).end_failed([letter.message for letter in letters])
 
-        # An event replaces that of the failure only if it is not earlier, and the worker's clock may be ahead of this one.
-        events = [
-            StepEvent(max(time.time(), step.at), step.id, step.name or record.end_name, REVOKED, step.position)
-            for record, step in self._recorded
-        ]
-        if events:
-            connections.history().workflow_index().add(events)
+        if self._recorded or (self.letters and connections.has_history()):
+            connections.history().workflow_index().add(self._events())
 
         # Deleting comes last, because the next attempt finds the steps by their kept failures.
         for letters in batched(self.letters, PAGE_SIZE):
             connections.admin().drop([letter.message.id for letter in letters])
+
+    def _events(self) -> list[StepEvent]:
+        """Return an event for each step, also for one whose worker has yet to write its failure to the history."""
+        # An event replaces that of the failure only if it is not earlier, and the worker's clock may be ahead of this one.
+        now = time.time()
+        events: dict[str, StepEvent] = {}
+
+        for letter in self.letters:
+            message = letter.message
+            if position := canvas_position_of(self._connections.app, message):
+                events[message.id] = StepEvent(max(now, letter.buried_at), message.id, message.task, REVOKED, position)
+
+        for record, step in self._recorded:
+            name = step.name or record.end_name
+            events[step.id] = StepEvent(max(now, step.at), step.id, name, REVOKED, step.position)
+        return [*events.values()]
