@@ -57,7 +57,9 @@ class FailedSteps:
         for letters in batched(self.letters, PAGE_SIZE):
             CallEnder(connections, tasks).end_failed([letter.message for letter in letters])
 
-        if self._recorded or (self.letters and connections.has_history()):
+        # A history is empty until its workers have written their first batch.
+        is_recording = connections.app.conf["worker_task_history"] or connections.has_history()
+        if self._recorded or (self.letters and is_recording):
             connections.history().workflow_index().add(self._events())
 
         # Deleting comes last, because the next attempt finds the steps by their kept failures.
