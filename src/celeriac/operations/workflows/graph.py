@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK, UNLISTED_TASKS
 from celeriac._core.model.message import CountLimits, DeadLetter, Head, Message, PeekedMessage
-from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, SUCCESS
+from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, REVOKED, SUCCESS
 from celeriac._core.monitoring.history import TaskRun, WorkflowStep
 from celeriac._core.monitoring.history.workflows import STEPS_MAX, is_failure
 from celeriac._features.durable.journals.messages import without_spent_timers
@@ -101,9 +101,9 @@ class WorkflowGraph(Struct, frozen=True):
     size: int = 0
     """The number of tasks in the canvas. It is the one that the history has, or else `total`."""
     is_size_exact: bool = True
-    """If not, the canvas has at least `size` tasks, because not all waiting messages could be read."""
+    """If not, the canvas has at least `size` tasks, because there is no history, or not all waiting messages were read."""
     canvas_name: str = ""
-    """The name of the whole canvas, as in `WorkflowSummary`. Empty without the history."""
+    """The name of the whole canvas, as in `WorkflowSummary`. Without the history, it is empty unless a failure is kept."""
     canvas_arguments: str | None = None
 
 
@@ -190,6 +190,7 @@ def build_graph(
     folded = _fold_siblings(tasks, task_id) if fold else [*tasks.values()]
     nodes = _nearest_nodes(folded, _columns(tasks), task_id)
 
+    has_history = connections.has_history()
     return WorkflowGraph(
         total=total,
         states=dict(Counter(task.state for task in tasks.values())),
@@ -198,9 +199,9 @@ def build_graph(
         name=tasks[task_id].name,
         is_group=is_group,
         failed=sorted(failed, key=lambda step: step.failed_at)[:STEPS_MAX],
-        has_history=connections.has_history(),
+        has_history=has_history,
         size=total,
-        is_size_exact=not collector.is_cut_off,
+        is_size_exact=has_history and not collector.is_cut_off,
     )
 
 
@@ -331,6 +332,7 @@ class _Collector:
         failed = [task for task in self._tasks.values() if task.failure or task.state in {FAILURE, DEAD}]
         letters = {**known, **self._connections.letters([task.id for task in failed[:_TASKS_MAX]], may_scan=True)}
         self._decide_states([letters[task.id] for task in failed if task.id in letters and task.state in FAILED_STATES])
+        self._find_cancelled([task for task in failed if task.id not in letters and task.state == FAILURE])
 
         for number, task in enumerate(failed):
             letter = letters.get(task.id)
@@ -340,6 +342,13 @@ class _Collector:
                 task.failure = replace(task.failure, can_retry=True) if task.failure else letter_step(letter)
                 if number < _SIBLINGS_MAX:
                     self._add_steps(steps_after(self._connections.app, letter.message))
+
+    def _find_cancelled(self, tasks: Sequence[_Task]) -> None:
+        """Correct the states of failed steps that a cancellation has ended. It deletes their letters, and adds no run."""
+        for task, record in zip(tasks, self._connections.many_records([task.id for task in tasks]), strict=True):
+            if record is not None and record.state == REVOKED:
+                task.state = REVOKED
+                task.failure = None
 
     def _decide_states(self, letters: Sequence[DeadLetter]) -> None:
         """Correct the states of the tasks with these letters, which may have been cancelled or have succeeded since."""
