@@ -1,5 +1,7 @@
 """The CPU time of a durable task of three steps, beside a chain of three, an earlier commit and DBOS's queued workflow.
 
+With ``--agent``, it is that of a turn in an agent's loop instead. Each turn waits for a task, so the body is replayed.
+
 The time is that of the sender, the worker and the database server together, without their start. The systems take turns,
 and each figure is the median of its rounds.
 """
@@ -15,6 +17,7 @@ import tempfile
 from collections import defaultdict
 from contextlib import ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
 from bench import ROOT
 from bench.ordinary.measure import System, extract
@@ -47,11 +50,33 @@ DBOS.destroy()
 """
 
 
+class Loop(NamedTuple):
+    """The arguments of the workload "agent"."""
+
+    turns: int
+    reply_bytes: int
+    passes_history: bool
+
+    def __str__(self):
+        prompt = "the whole history" if self.passes_history else "one message"
+        return f"a turn of {self.turns}, replies of {self.reply_bytes // 1000} KB, the step gets {prompt}"
+
+
+WARM_UP_LOOP = Loop(10, 2000, passes_history=True)
+LOOPS = (
+    Loop(50, 10_000, passes_history=True),
+    Loop(200, 10_000, passes_history=False),
+    Loop(200, 10_000, passes_history=True),
+    Loop(100, 50_000, passes_history=True),
+)
+
+
 def parse():
     parser = argparse.ArgumentParser(prog="python -m bench.durable", description=__doc__)
     parser.add_argument("store", choices=("sqlite", "redis", "postgres"))
     parser.add_argument("--baseline", metavar="COMMIT", help="a commit to compare with")
     parser.add_argument("--dbos", metavar="PYTHON", help="an interpreter that has DBOS; not on Redis")
+    parser.add_argument("--agent", action="store_true", help="measure the loop of an agent instead")
     parser.add_argument("--memory", action="store_true", help=f"also put {SLEEPERS:,} tasks to sleep")
     parser.add_argument("--count", type=int, default=1000, help="tasks in each round")
     parser.add_argument("--rounds", type=int, default=3)
@@ -96,28 +121,63 @@ def memory_mb(system, workload, sleepers):
     return sum(map(pss_mb, system.worker_pids()))
 
 
+def turn_ms(system, loop):
+    """Run one loop, and return the CPU time of its average turn."""
+    system.note_processes()
+    before = system.cpu_s()
+    system.call("agent", 1, *loop)
+    return (system.cpu_s() - before) / loop.turns * 1000
+
+
+def start_builds(stack, folder, options):
+    """Start this tree and the baseline, and return them by name."""
+    systems = {OURS: start(stack, folder / "ours", ROOT, options.store)}
+    if options.baseline:
+        source = extract(options.baseline, folder)
+        systems[options.baseline] = start(stack, folder / "baseline", source, options.store)
+    return systems
+
+
+def compare_loops(folder, options):
+    with ExitStack() as stack:
+        systems = start_builds(stack, folder, options)
+        if options.dbos:
+            systems["DBOS"] = System(stack, folder / "dbos", "dbos", options.dbos, None, options.store)
+            systems["DBOS"].call("await_workers", 1, 1)
+        for system in systems.values():
+            system.call("agent", 1, *WARM_UP_LOOP)
+
+        for loop in LOOPS:
+            rounds = [{name: turn_ms(system, loop) for name, system in systems.items()} for _ in range(options.rounds)]
+            medians = {name: statistics.median(costs[name] for costs in rounds) for name in systems}
+            for name, median in medians.items():
+                ratio = "" if name == OURS else f"; {OURS} costs {medians[OURS] / median:.2f} of that"
+                print(f"{options.store}: {loop}: {name}: {median:.1f} ms of CPU{ratio}", flush=True)
+
+
+def compare_steps(folder, options):
+    with ExitStack() as stack:
+        systems = start_builds(stack, folder, options)
+        medians = medians_us(systems, options.count, options.rounds)
+        for (system, workload), median in medians.items():
+            ratio = "" if system == OURS else f"; {OURS} costs {medians[OURS, workload] / median:.2f} of that"
+            print(f"{options.store}: {workload}: {system}: {median:,.0f} µs of CPU{ratio}", flush=True)
+        if options.memory:
+            before = memory_mb(systems[OURS], "no sleep", 0)  # so that both are sizes of a worker that was busy
+            after = memory_mb(systems[OURS], "sleep", SLEEPERS)
+            print(f"a worker has {before:.1f} MB, and {after:.1f} MB with {SLEEPERS:,} sleeping tasks")
+    if options.dbos:
+        with empty_store(options.store, folder) as (url, _):
+            median = dbos_us(url, options.dbos, options.rounds)
+        ratio = medians[OURS, "def"] / median
+        print(f"{options.store}: def: DBOS: {median:,.0f} µs of CPU; {OURS} costs {ratio:.2f} of that")
+
+
 def main():
     options = parse()
+    compare = compare_loops if options.agent else compare_steps
     with tempfile.TemporaryDirectory(prefix="celeriac-bench-") as name:
-        folder = Path(name)
-        with ExitStack() as stack:
-            systems = {OURS: start(stack, folder / "ours", ROOT, options.store)}
-            if options.baseline:
-                source = extract(options.baseline, folder)
-                systems[options.baseline] = start(stack, folder / "baseline", source, options.store)
-            medians = medians_us(systems, options.count, options.rounds)
-            for (system, workload), median in medians.items():
-                ratio = "" if system == OURS else f"; {OURS} costs {medians[OURS, workload] / median:.2f} of that"
-                print(f"{options.store}: {workload}: {system}: {median:,.0f} µs of CPU{ratio}", flush=True)
-            if options.memory:
-                before = memory_mb(systems[OURS], "no sleep", 0)  # so that both are sizes of a worker that was busy
-                after = memory_mb(systems[OURS], "sleep", SLEEPERS)
-                print(f"a worker has {before:.1f} MB, and {after:.1f} MB with {SLEEPERS:,} sleeping tasks")
-        if options.dbos:
-            with empty_store(options.store, folder) as (url, _):
-                median = dbos_us(url, options.dbos, options.rounds)
-            ratio = medians[OURS, "def"] / median
-            print(f"{options.store}: def: DBOS: {median:,.0f} µs of CPU; {OURS} costs {ratio:.2f} of that")
+        compare(Path(name), options)
 
 
 if __name__ == "__main__":

@@ -34,6 +34,7 @@ WORKERS = {
     "huey": ("-m huey.bin.huey_consumer bench.ordinary.on_huey.huey -w 2 -k process -q",),
     "procrastinate": ("-m bench.ordinary.on_procrastinate",) * 2,
     "durable": (f"-m celeriac -A bench.ordinary.on_durable worker {_QUIET} -l warning",),
+    "dbos": ("-m bench.ordinary.on_dbos",),
 }
 """The worker commands for each module `on_NAME`."""
 PEERS = {

@@ -1,4 +1,4 @@
-"""The durable workloads of `bench.features` on DBOS, with its defaults. Run as a program, it is a worker."""
+"""The durable workloads of `bench.features` and `bench.durable` on DBOS, with its defaults. As a program, it is a worker."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 from dbos import DBOS, DBOSClient
 
 from bench.ordinary.arrivals import PARTS, SLEEP_S, STEPS, WAIT_AFTER_STEP, arrive, end, later, work
+from bench.ordinary.conversation import Message, ask_model, check_conversation, use_tool
 from bench.ordinary.work import STORE
 
 _QUEUE = "bench"
@@ -19,6 +20,8 @@ _READY = Path("ready")
 
 step = DBOS.step(name="step")(work)
 part = DBOS.workflow(name="part")(work)
+model = DBOS.step(name="model")(ask_model)
+tool = DBOS.workflow(name="tool")(use_tool)
 
 
 @DBOS.workflow(name="plain")
@@ -47,6 +50,20 @@ def fan_out(number: int, due_at: float, key: int) -> None:
     handles = [DBOS.enqueue_workflow(_QUEUE, part, index) for index in range(PARTS)]
     assert [handle.get_result()["id"] for handle in handles] == list(range(PARTS))
     end(due_at)
+
+
+@DBOS.workflow(name="agent")
+def agent(turns: int, reply_bytes: int, passes_history: bool) -> None:
+    """In each turn, ask the model in a step, and call a tool that is a child workflow.
+
+    The tool is not enqueued, because each turn would then wait for a poll of the queue.
+    """
+    messages: list[Message] = [{"role": "user", "content": "begin"}]
+    for turn in range(turns):
+        prompt = messages if passes_history else messages[-1:]
+        messages.append(model(prompt, reply_bytes))
+        messages.append(tool(turn))
+    check_conversation(messages, turns, reply_bytes)
 
 
 @cache
@@ -89,6 +106,7 @@ CALLS = {
     "sleep": partial(arrive, partial(send, "steps", wait="sleep")),
     "event": partial(arrive, send_and_approve),
     "fan-out": partial(arrive, partial(send, "fan_out")),
+    "agent": lambda *shape: send("agent", *shape).get_result(),
 }
 
 if __name__ == "__main__":

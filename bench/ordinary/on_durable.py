@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 
+from bench.ordinary.conversation import Message, ask_model, check_conversation, use_tool
 from bench.ordinary.work import STORE, Counter
 from celeriac import Celeriac, chain, durable
 
@@ -56,6 +57,20 @@ def sleeps(duration_s: float) -> None:
     durable.sleep("pause", duration_s)
 
 
+tool = app.task(name="tool")(use_tool)
+
+
+@app.task(name="agent", durable=True)
+def agent(turns: int, reply_bytes: int, passes_history: bool) -> None:
+    """In each turn, ask the model in a step, and wait for a tool that is a task of its own."""
+    messages: list[Message] = [{"role": "user", "content": "begin"}]
+    for turn in range(turns):
+        prompt = messages if passes_history else messages[-1:]
+        messages.append(durable.step("model", ask_model, prompt, reply_bytes))
+        messages.append(durable.call("tool", tool.s(turn)))
+    check_conversation(messages, turns, reply_bytes)
+
+
 def trip() -> None:
     """Check the results of both durable tasks."""
     assert steps.delay(0).get(timeout=30) == 3
@@ -75,6 +90,7 @@ CALLS = {
     "chain": lambda: chain(link.s(0), link.s(), link.s()).apply_async(),
     "no sleep": lambda: sleeps.delay(0),
     "sleep": lambda: sleeps.delay(86400),
+    "agent": lambda *shape: agent.delay(*shape).get(timeout=600),
     "trip": trip,
     "drain": drain,
 }
