@@ -17,7 +17,14 @@ class Integration:
     Assign an instance of a subclass to ``app.integration``. It applies to every task of the app, whatever its base
     class and whenever it was declared. It surrounds only the body: hooks and signal receivers run outside it.
     It also surrounds eager runs and plain calls, which should use the caller's context if there is one.
-    In a durable task it surrounds each step instead of the body, so that a suspension cannot roll back recorded work.
+    In a durable task it surrounds each step, and the body only if `is_transactional` is false.
+    """
+
+    is_transactional: bool = True
+    """Whether `run` and `arun` commit the work of `body`, or roll it back.
+
+    If so, they do not surround the body of a durable task, where a wait would roll back recorded work. Set it to False
+    for a context that is no transaction. The body then has one too, and `run` is called inside it for each step.
     """
 
     def run(self, request: Context, body: Callable[[], Any]) -> Any:
@@ -55,7 +62,8 @@ class Integration:
 
     def perform(self, task: TaskLike, body: Callable[[], Any]) -> Any:
         """Run a task's body through `run`, or return the coroutine that runs it through `arun`."""
-        if task._celeriac.is_durable and (run := get_current_run()) is not None and run.durable is not None:
+        has_steps = task._celeriac.is_durable and (run := get_current_run()) is not None and run.durable is not None
+        if has_steps and self.is_transactional:
             return body()
         if task._celeriac.runs_on_loop:
             return self.arun(task.request, body)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Awaitable, Callable, Generator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 from weakref import WeakSet
 
@@ -23,6 +24,8 @@ __all__ = ["init_app"]
 _pools: WeakSet[Any] = WeakSet()
 """The pools found so far. Each is found once, because `_objects` may leave out those that it has listed before."""
 _objects = ObjectScanner()
+_context_owner: ContextVar[Context | None] = ContextVar("celeriac_flask_context_owner", default=None)
+"""The request for which the integration has entered the innermost of its application contexts."""
 
 
 def init_app(flask_app: Flask, app: Celeriac | None = None) -> Celeriac:
@@ -66,7 +69,12 @@ def _close_pooled_connections() -> None:
 
 
 class FlaskIntegration(Integration):
-    """Runs each task in an application context of its own, so ``g`` is empty and teardown functions are called."""
+    """Runs each task in an application context of its own, so ``g`` is empty and teardown functions are called.
+
+    A durable task has one for its body, and a new one for each step.
+    """
+
+    is_transactional = False
 
     def __init__(self, flask_app: Flask) -> None:
         self.flask_app = flask_app
@@ -81,6 +89,17 @@ class FlaskIntegration(Integration):
         with self._context(request):
             return await body()
 
-    def _context(self, request: Context) -> AbstractContextManager[Any]:
-        """Return a new application context, except for a plain call that already has one."""
-        return nullcontext() if request.called_directly and has_app_context() else self.flask_app.app_context()
+    @contextmanager
+    def _context(self, request: Context) -> Generator[None]:
+        """Enter a new application context, except for a plain call whose caller has one."""
+        is_step = _context_owner.get() is request  # the current context is that of the durable task's body
+        if request.called_directly and has_app_context() and not is_step:
+            yield
+            return
+
+        token = _context_owner.set(request)
+        try:
+            with self.flask_app.app_context():
+                yield
+        finally:
+            _context_owner.reset(token)

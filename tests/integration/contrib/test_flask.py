@@ -7,6 +7,7 @@ from celeriac import Celeriac, group
 from celeriac._state import use_as_current
 from celeriac.contrib.flask import init_app
 from celeriac.exceptions import ImproperlyConfigured
+from celeriac.operations import WorkflowFilter
 from support.projects import SampleProject
 
 pytestmark = pytest.mark.slow
@@ -43,6 +44,17 @@ def test_a_child_inherits_no_pooled_connection_but_keeps_a_database_in_memory(si
 
 def test_a_retry_has_a_context(site):
     assert site.call("shop.flaky") == "EUR"
+
+
+def test_the_body_of_a_durable_task_has_a_context_in_a_worker_and_in_the_doctors_replay(site):
+    results = [site.app.send_task(name) for name in ("shop.quote", "shop.async_quote")]
+    site.wait_for(lambda: len(site.app.operations.workflows.list(WorkflowFilter(awaits="accepted")).workflows) == 2)
+
+    assert "replayed 2 journals" in site.run("-m", "celeriac", "-A", "shop:celery_app", "doctor", "--replay")
+
+    for result in results:
+        result.notify("accepted", "yes")
+        assert site.value(result.id) == ["EUR", "yes"]
 
 
 def test_the_teardown_gets_the_error_and_an_error_callback_has_a_context(site):

@@ -40,8 +40,11 @@ class Driver(Protocol):
         """Like `do_io`, for a call that reaches user code which may use Django's ORM, such as a signal receiver."""
         ...
 
-    async def perform(self, task: Any, work: Callable[[], Any]) -> Any:
-        """Run user code in the web framework's context. Its transaction commits before the step is recorded."""
+    async def perform(self, task: Any, work: Callable[[], Any], on_return: Callable[[], None]) -> Any:
+        """Run user code in the web framework's context. Its transaction commits before the step is recorded.
+
+        If that context is no transaction, `on_return` is called inside it, after `work` has returned.
+        """
         ...
 
     def iterate(self, items: Any) -> Any:
@@ -78,9 +81,18 @@ class _Blocking:
     async def do_with_queries(self, call: Callable[[], T]) -> T:
         return call()
 
-    async def perform(self, task: Any, work: Callable[[], Any]) -> Any:
+    async def perform(self, task: Any, work: Callable[[], Any], on_return: Callable[[], None]) -> Any:
         integration = task.app._celeriac.integration
-        return work() if integration is None else integration.run(task.request, work)
+        if integration is None:
+            return work()
+
+        def finish() -> Any:
+            value = work()
+            if not integration.is_transactional:
+                on_return()
+            return value
+
+        return integration.run(task.request, finish)
 
     def iterate(self, items: Any) -> Any:
         return iter(items)
@@ -113,7 +125,7 @@ class _OnLoop:
         await sys.modules["asyncio"].get_running_loop().run_in_executor(off_loop.executor, off_loop.run)
         return off_loop.result()
 
-    async def perform(self, task: Any, work: Callable[[], Any]) -> Any:
+    async def perform(self, task: Any, work: Callable[[], Any], on_return: Callable[[], None]) -> Any:
         integration = task.app._celeriac.integration
 
         async def finish() -> Any:
@@ -122,7 +134,11 @@ class _OnLoop:
             value = work()
             # The result that `delay` returns can be awaited too, but here it is the value of the step.
             is_pending = inspect.isawaitable(value) and not isinstance(value, ResultBase)
-            return await value if is_pending else value
+            if is_pending:
+                value = await value
+            if integration is not None and not integration.is_transactional:
+                on_return()
+            return value
 
         if integration is None:
             return await finish()

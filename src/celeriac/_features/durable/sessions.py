@@ -37,6 +37,7 @@ class _Transaction(Struct):
     users: set[object] = field(default_factory=set[object])
     """The steps that have used it, and the threads and asyncio tasks that have done so outside a step."""
     has_written: bool = False
+    is_committed: bool = False
 
 
 class SessionCheck:
@@ -50,6 +51,8 @@ class SessionCheck:
     def __init__(self, *, counts_earlier: bool) -> None:
         self._counts_earlier = counts_earlier
         self._transactions: WeakKeyDictionary[Any, _Transaction] = WeakKeyDictionary()
+        self._left_by_step: dict[object, list[tuple[str, _Transaction]]] = {}
+        """The transactions that had changes when a step's function returned, each with its description."""
         self.steps_that_raised: set[object] = set()
         """The steps whose functions have raised. `uncommitted_by` has not checked them, so the next wait does.
 
@@ -78,12 +81,34 @@ class SessionCheck:
         An open transaction without changes is allowed. The step's caller becomes one of its users, so that it is
         checked again at the caller's next durable call.
         """
+        for description, transaction in self._left_by_step.pop(step, ()):
+            if not transaction.is_committed:
+                return description
+
         caller = current_caller()
         for db_resource, transaction in self._open_for(step, caller):
             if _has_changes(db_resource, transaction):
                 return _describe(db_resource)
             transaction.users.add(caller)
         return None
+
+    def note_return(self) -> None:
+        """Record the changes that the running step's function has left, before the web framework's context ends.
+
+        A teardown function may commit them. It may also close the session, as Flask-SQLAlchemy's does, and then no open
+        transaction shows that they were lost.
+        """
+        step = running_step.get()
+        self._left_by_step[step] = [
+            (_describe(db_resource), transaction)
+            for db_resource, transaction in self._open_for(step)
+            if _has_changes(db_resource, transaction)
+        ]
+
+    def note_commit(self, db_resource: Any) -> None:
+        """Record that the caller has committed a transaction."""
+        if db_resource in self._transactions:
+            self._transactions[db_resource].is_committed = True
 
     def note_begin(self, db_resource: Any) -> None:
         """Record that the caller has begun a transaction."""
@@ -160,7 +185,12 @@ def _listen_to_connections() -> None:
         if check := _current_check():
             check.note_statement(connection, statement)
 
+    def on_commit(connection: Any) -> None:
+        if check := _current_check():
+            check.note_commit(connection)
+
     event.listen(engine.Engine, "begin", on_begin)
+    event.listen(engine.Engine, "commit", on_commit)
     event.listen(engine.Engine, "after_cursor_execute", on_statement)
 
 
@@ -180,6 +210,12 @@ def _listen_to_sessions() -> None:
         if check := _current_check():
             check.note_use(session, is_write=False)
 
+    def on_commit(session: Any) -> None:
+        # The release of a savepoint has the same event.
+        if not session.in_nested_transaction() and (check := _current_check()):
+            check.note_commit(session)
+
     event.listen(orm.Session, "after_transaction_create", on_begin)
+    event.listen(orm.Session, "after_commit", on_commit)
     event.listen(orm.Session, "after_begin", on_connection)
     event.listen(orm.Session, "after_attach", on_add)

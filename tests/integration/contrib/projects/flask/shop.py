@@ -6,7 +6,7 @@ import os
 import sqlalchemy as sa
 from flask import Flask, current_app, g, has_request_context
 
-from celeriac import Task, shared_task
+from celeriac import Task, durable, shared_task
 from celeriac.contrib.flask import init_app
 
 torn_down = []
@@ -37,6 +37,16 @@ async def fetch(cents):
 @shared_task(bind=True, autoretry_for=(KeyError,), default_retry_delay=0)
 def flaky(self):
     return current_app.config["CURRENCY" if self.request.retries else "MISSING"]
+
+
+@shared_task(durable=True)
+def quote():
+    return [current_app.config["CURRENCY"], durable.wait_for("accepted", timeout=600)]
+
+
+@shared_task(durable=True)
+async def async_quote():
+    return [current_app.config["CURRENCY"], await durable.await_for("accepted", timeout=600)]
 
 
 @shared_task
