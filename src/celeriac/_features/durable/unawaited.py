@@ -47,6 +47,9 @@ class UnawaitedCalls:
 
     def note_start(self) -> list[UnawaitedCall]:
         """Note that the caller starts a call, and return its earlier calls that have not started."""
+        if not self._calls:  # as in every function, whose replay gets here for each call
+            return []
+
         caller = current_caller()
         with self._lock:
             calls = self._calls
