@@ -13,6 +13,7 @@ argument `path` is the name of the current part of the value in error messages, 
 from __future__ import annotations
 
 import inspect
+import re
 import types
 import typing
 from collections import OrderedDict, defaultdict, deque
@@ -31,7 +32,14 @@ import msgspec
 
 from celeriac._core.model.errors import EncodeError
 from celeriac._core.wire.codec.annotations import class_hints, is_alias, models_in, unwrapped
-from celeriac._core.wire.codec.libraries import Converter, model_converter, msgspec_converter, pydantic_converter
+from celeriac._core.wire.codec.libraries import (
+    Converter,
+    is_discriminator,
+    model_converter,
+    msgspec_converter,
+    pydantic_adapter,
+    pydantic_converter,
+)
 from celeriac._core.wire.serialization.json import has_own_encoding
 from celeriac._core.wire.serialization.models import (
     difference,
@@ -41,6 +49,7 @@ from celeriac._core.wire.serialization.models import (
     is_same,
     marked_value,
     plain_key,
+    pydantic_from_plain,
     with_plain_keys,
 )
 from celeriac._core.wire.serialization.unset import without_marks
@@ -48,6 +57,8 @@ from celeriac._core.wire.serialization.unset import without_marks
 Transmit = Callable[[Any], Any]
 """Serializes data and returns what its reader gets. Raises EncodeError."""
 
+_REASONS_CHARS_MAX = 400
+"""How much an error says about the members of a union."""
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _TYPED = frozenset({datetime, date, time, Decimal, UUID})
 """Types that a serializer either keeps or refuses."""
@@ -509,7 +520,7 @@ class _Union(Form):
             incomplete.append(value)
 
         if not incomplete:
-            raise ValueError("; ".join(reasons))
+            raise ValueError(_summary_of(reasons, path))
         return incomplete[0]
 
     def dump(self, value: Any, transmit: Transmit, path: str) -> Any:
@@ -543,6 +554,24 @@ class _Union(Form):
             with suppress(ValueError, EncodeError):  # the members may differ only in the defaults that they omit
                 return _checked_dump(value, partial(self.load, path=path), transmit, path, may_omit=False)
         raise problem
+
+
+def _summary_of(reasons: Sequence[str], path: str) -> str:
+    """Say briefly why data fits no member of the union at `path`.
+
+    If the reasons are too long, those that lead furthest into the data come first, because their member was probably
+    meant: ``order.items[2].price`` before ``order.kind``.
+    """
+    text = "; ".join(dict.fromkeys(reasons))
+    if len(text) <= _REASONS_CHARS_MAX:
+        return text
+
+    def depth_of(reason: str) -> int:
+        inner_path = re.split("[,: ]", reason.removeprefix(path), maxsplit=1)[0]
+        return inner_path.count(".") + inner_path.count("[")
+
+    text = "; ".join(sorted(dict.fromkeys(reasons), key=depth_of, reverse=True))
+    return f"{text[:_REASONS_CHARS_MAX]} ..."
 
 
 def _borrows_data(form: Form) -> bool:
@@ -587,9 +616,48 @@ def _annotated_form(annotation: Any, read: _Read) -> Form:
     inner, *metadata = typing.get_args(annotation)
     if any(map(is_pydantic, models_in(inner))) and (convert := pydantic_converter(annotation)) is not None:
         return Converted(convert)
+    if any(map(is_discriminator, metadata)) and models_in(inner):
+        return _Discriminated(annotation, read(inner))
     if any(isinstance(item, msgspec.Meta) for item in metadata) and (check := msgspec_converter(annotation)):
         return _Constrained(read(inner), check)
     return read(inner)
+
+
+class _Discriminated(Form):
+    """A union of plain dataclasses with a `pydantic.Discriminator`, such as the messages of Pydantic AI.
+
+    Such classes are written for pydantic, and only its validators restore some of their fields, such as a file in a field
+    that accepts anything. So pydantic comes first, and `inner`, the form of the bare union, takes what it refuses.
+    """
+
+    def __init__(self, annotation: Any, inner: Form) -> None:
+        self._annotation = annotation
+        self._inner = inner
+
+    @cached_property
+    def _adapter(self) -> Any:
+        return pydantic_adapter(self._annotation)
+
+    def load(self, data: Any, path: str) -> Any:
+        if self._adapter is not None and not holds_model(data):
+            with suppress(Exception):  # validators are user code, and `inner` says what does not fit
+                return pydantic_from_plain(self._adapter, data)
+        return self._inner.load(data, path)
+
+    def dump(self, value: Any, transmit: Transmit, path: str) -> Any:
+        """Return the data that pydantic writes if that arrives as `value`, and otherwise the data of `inner`."""
+        if self._adapter is not None and holds_model(value):
+            with suppress(Exception):  # serializers are user code, and `inner` says what does not fit
+                data = self._adapter.dump_python(value, mode="json", warnings=False)
+                return self._checked(value, data, transmit, path)
+        return self._checked(value, self._inner.dump(value, transmit, path), transmit, path)
+
+    def _checked(self, value: Any, data: Any, transmit: Transmit, path: str) -> Any:
+        # A validator of the annotation may choose a subclass, as for a file that is an image, or fill in a cached field.
+        changed = difference(value, self.load(transmit(data), path), path, allows_refinement=True)
+        if changed is not None:
+            raise EncodeError(changed)
+        return data
 
 
 class Converted(Form):

@@ -329,7 +329,7 @@ def _fields(model: Any) -> dict[str, Any]:
     return {name: getattr(model, name, None) for name in names}
 
 
-def difference(sent: Any, received: Any, path: str) -> str | None:
+def difference(sent: Any, received: Any, path: str, *, allows_refinement: bool = False) -> str | None:
     """Describe the first place where `received` differs from `sent`, without showing values.
 
     Models are compared by class and field, whatever their ``__eq__`` does. Plain data may have become a model, and
@@ -339,19 +339,23 @@ def difference(sent: Any, received: Any, path: str) -> str | None:
         sent: The caller's value.
         received: What the other side would get.
         path: The name of the value in the description.
+        allows_refinement: Whether a model may arrive as an instance of a subclass, and with other values in the fields
+            that are declared with ``compare=False``.
 
     Returns:
         None if there is no difference.
     """
     pairs: Iterable[tuple[Any, Any, str]]
     if is_model(type(sent)):
-        if type(received) is not type(sent):
+        is_allowed_subclass = allows_refinement and isinstance(received, type(sent))
+        if type(received) is not type(sent) and not is_allowed_subclass:
             return f"{path} would arrive as {type(received).__name__}, not as {type(sent).__name__}"
         sent_fields = _fields(sent)
         received_fields = _fields(received)
         pairs = (
             (sent_fields.get(name), received_fields.get(name), f"{path}.{name}")
             for name in {**sent_fields, **received_fields}
+            if not allows_refinement or _is_compared(sent, name)
         )
     elif is_model(type(received)):
         # Plain data has become a model, whose validation may convert values. Only the models inside it must not change.
@@ -371,7 +375,13 @@ def difference(sent: Any, received: Any, path: str) -> str | None:
     else:
         return f"{path} would arrive with another value"
 
-    return next(filter(None, (difference(*pair) for pair in pairs)), None)
+    differences = (difference(*pair, allows_refinement=allows_refinement) for pair in pairs)
+    return next(filter(None, differences), None)
+
+
+def _is_compared(model: Any, name: str) -> bool:
+    field = getattr(model, "__dataclass_fields__", {}).get(name)
+    return field is None or bool(field.compare)
 
 
 def is_same(sent: Any, received: Any) -> bool:
