@@ -283,7 +283,11 @@ def close_loop(loop: asyncio.AbstractEventLoop) -> None:
     left = asyncio.all_tasks(loop)
     for task in left:
         task.cancel()
-    loop.run_until_complete(asyncio.wait([*left, loop.create_task(loop.shutdown_asyncgens())], timeout=CLEANUP_S))
+
+    waiting = loop.create_task(asyncio.wait([*left, loop.create_task(loop.shutdown_asyncgens())], timeout=CLEANUP_S))
+    while not waiting.done():
+        with suppress(SystemExit):  # that of a nested task stops the loop again in each task that awaits it
+            loop.run_until_complete(waiting)
     loop.close()
 
 
