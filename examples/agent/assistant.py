@@ -6,7 +6,6 @@ from datetime import timedelta
 from pathlib import Path
 
 import offline
-from durability import CeleriacDurability
 from pydantic_ai import (
     Agent,
     AgentStreamEvent,
@@ -21,6 +20,7 @@ from pydantic_ai import (
 )
 
 from celeriac import Celeriac, Limit, durable, emit
+from celeriac.contrib.pydantic_ai import CeleriacDurability
 
 ORDERS = {7: "a teapot that arrived broken", 8: "six cups that are on their way", 9: "a vase that arrived broken"}
 
@@ -54,7 +54,8 @@ def look_up(order: int) -> str:
 @agent.tool_plain(requires_approval=True)
 def refund(order: int) -> str:
     """Pay an order's price back."""
-    Path(f"refund-{order}.txt").touch()  # stands for a payment, with the order as its idempotency key
+    key = durable.key()  # the same if a kill makes this call run again
+    Path(f"refund-{order}-{key}.txt").touch()  # stands for a payment with an idempotency key
     emit({"note": f"Refunded order {order}"})
     return f"I have refunded order {order}."
 

@@ -12,8 +12,8 @@ from pydantic_ai import ModelHTTPError
 from celeriac.testing import Sandbox
 
 QUESTION = "What has happened to orders 7 and 9?"
-MODEL_STEP = "support__model.request_stream"
-TOOL_STEP = "support__function_toolset__<agent>.call_tool"
+MODEL_STEP = "support(1)__model.request_stream"
+TOOL_STEP = "support(2)__function_toolset__<agent>.call_tool"
 
 
 @pytest.fixture(autouse=True)
@@ -55,7 +55,7 @@ def output_of(result):
 
 
 def refunds():
-    return [path.name for path in Path().glob("refund-*")]
+    return sorted(int(path.name.split("-")[1]) for path in Path().glob("refund-*"))
 
 
 def ask_and_approve():
@@ -78,6 +78,7 @@ def test_a_crash_repeats_no_output_and_no_finished_request(sandbox, request_time
     sandbox.crash_at(point, answer, step=step)
     result = ask_and_approve()
     assert len(request_times) == request_count
+    assert refunds() == [7, 9]
     assert output_of(result) == output_of(ask_and_approve())
 
 
@@ -88,7 +89,7 @@ def test_a_second_click_approves_nothing_else(sandbox):
     result.notify("approval:refund-7", True)
     result.notify("approval:refund-7", True)
     sandbox.advance("4 days")
-    assert refunds() == ["refund-7.txt"]
+    assert refunds() == [7]
 
 
 def test_a_waiting_agent_can_be_cancelled(sandbox):

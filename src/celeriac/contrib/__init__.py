@@ -5,6 +5,7 @@ read in any order.
 
 - `flask.py`, `starlette.py` and others integrate web frameworks.
 - `opentelemetry.py` and `sentry.py` report traces and errors.
+- `pydantic_ai.py` makes the requests and tool calls of an agent durable steps.
 - `alembic.py` has a filter that keeps Alembic from dropping Celeriac's tables.
 - `abortable.py` has tasks that check whether they have been asked to stop.
 - `testing/` has Celery's import paths for the test tools, and only re-exports them.

@@ -29,10 +29,7 @@ def test_its_own_tests_pass(tmp_path):
 def test_the_excerpts_of_its_page_are_its_code():
     page = (ROOT / "docs" / "learn" / "agents.md").read_text(encoding="utf-8")
     excerpts = re.findall(r"(?ms)^```(?:py|js)\n(.*?)^```$", page)
-    code = "".join(
-        (EXAMPLE / name).read_text(encoding="utf-8")
-        for name in ("assistant.py", "durability.py", "service.py", "page.html")
-    )
+    code = "".join((EXAMPLE / name).read_text(encoding="utf-8") for name in ("assistant.py", "service.py", "page.html"))
     assert excerpts
     for excerpt in excerpts:
         assert " ".join(excerpt.split()) in " ".join(code.split())
