@@ -24,6 +24,7 @@ from celeriac._core.model.errors import (
     NotRegistered,
     OperationalError,
     SchemaTooNew,
+    StateStoreMisconfigured,
     UnknownOption,
 )
 from celeriac._core.system.machine import SYSTEM_NAME
@@ -75,16 +76,21 @@ class CommandError(Exception):
 
 
 NO_REMOTE_CONTROL_HINT = "Give the workers and this command the same state_backend, such as a Redis URL."
-# An adapter that can serve as the broker and as the result store does not know which role it has in this app. Its error
-# then does not tell which URL is wrong, so this hint names both.
-_EITHER_URL = "Correct that server's URL: broker_url (-b) or result_backend (--result-backend)."
+# An adapter that can serve as the broker, the result store and the state store does not know which role it has in this
+# app. Its error then does not tell which URL is wrong, so this hint names all three.
+_EITHER_URL = "Correct that server's URL: broker_url (-b), result_backend (--result-backend) or state_backend."
 _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
     (SchemaTooNew, EXIT_UNAVAILABLE, "Install the release that the other processes use."),
     (AccessDenied, EXIT_CONFIG, "Grant that right. On RabbitMQ, Kafka and SQS, `celeriac -A APP schema` lists all."),
     (LoginRefused, EXIT_CONFIG, _EITHER_URL),
     (DiskFull, EXIT_UNAVAILABLE, "Deleting tasks needs room too. Free or add 50 MB, but keep the -wal file."),
     (BrokerUnavailable, EXIT_UNAVAILABLE, "Check that the broker is running and reachable, then try again."),
-    (BackendUnavailable, EXIT_UNAVAILABLE, "Check that the result backend is running and reachable, then try again."),
+    (
+        BackendUnavailable,
+        EXIT_UNAVAILABLE,
+        "Check that the result backend and the state store are reachable, then try again.",
+    ),
+    (StateStoreMisconfigured, EXIT_CONFIG, 'Correct state_backend, or set it to "disabled" to do without one.'),
     (BrokerMisconfigured, EXIT_CONFIG, "Correct the broker URL: -b, broker_url, or CELERY_BROKER_URL."),
     (
         BackendMisconfigured,

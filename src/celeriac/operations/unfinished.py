@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.errors import BackendUnavailable, CeleriacError
+from celeriac._core.model.errors import BackendUnavailable, CeleriacError, NoStateStore, RightMissing
 from celeriac.operations.bulk import digest_of
 
 log = logging.getLogger("celeriac.operations")
@@ -77,8 +77,9 @@ def note_page(app: AppLike, path: str, params: Struct, user: str, answer: Mappin
 
 def stopped_actions(app: AppLike) -> list[UnfinishedAction]:
     """Return the unfinished actions that no browser is working on, oldest first."""
-    store = app._celeriac.state_store.open_if_any()
-    if store is None:
+    try:
+        store = app._celeriac.state_store.open("unfinished actions")
+    except (NoStateStore, RightMissing):  # the console works without this record
         return []
     (data,) = store.get_many([_KEY])
     actions = _decode(data)
@@ -91,8 +92,9 @@ def dismiss_action(app: AppLike, action_id: str) -> None:
 
 
 def _update(app: AppLike, change: Callable[[_Actions], object]) -> None:
-    store = app._celeriac.state_store.open_if_any()
-    if store is None:
+    try:
+        store = app._celeriac.state_store.open("unfinished actions")
+    except (NoStateStore, RightMissing):  # the console works without this record
         return
     for _ in range(_ATTEMPTS_MAX):
         (old,) = store.get_many([_KEY])

@@ -9,15 +9,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.errors import BackendError, ImproperlyConfigured, OperationalError
+from celeriac._core.model.errors import BackendError, ImproperlyConfigured, NoStateStore, OperationalError, RightMissing
 from celeriac._features.equal_calls.gate import successors_of_runs
 from celeriac._features.equal_calls.rules import SUCCESSOR_KEY, Successor, decode
 
 
 def superseded_among(app: AppLike, task_ids: Sequence[str]) -> list[str]:
     """Return those calls that have run, and were followed by an equal call. Raises BackendUnavailable."""
-    store = app._celeriac.state_store.open_if_any()
-    if store is None:  # no task is debounced
+    try:
+        store = app._celeriac.state_store.open("debounced tasks")
+    except (NoStateStore, RightMissing):  # no task is debounced, or this user has nothing to do with those
         return []
     return [*successors_of_runs(store, task_ids)]
 

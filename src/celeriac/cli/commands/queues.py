@@ -12,6 +12,7 @@ from collections.abc import Sequence
 import click
 
 from celeriac._core.model.advice.shell import quote
+from celeriac._core.model.errors import BackendError, ImproperlyConfigured
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations, report_missing_database
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
@@ -527,7 +528,12 @@ def _set_tasks_paused(
 
 
 def _show_paused_tasks(operations: Operations) -> None:
-    if paused := operations.queues.paused_tasks():
+    try:
+        paused = operations.queues.paused_tasks()
+    except (ImproperlyConfigured, BackendError) as error:  # the broker's counts are still worth having
+        click.echo(f"Warning: paused tasks are not shown, because the state store cannot be read: {error}", err=True)
+        return
+    if paused:
         click.echo(f"Paused tasks: {', '.join(paused)}", err=True)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -136,11 +135,14 @@ def _warn(invocation: Invocation, app: Celeriac, remote: RemoteOptions) -> None:
     if invocation.quiet or remote.destination is not None:
         return
     servers = app._celeriac.operations.servers
-    with suppress(CeleriacError), cwd_in_path():  # the exit code is about the nodes alone
-        if servers.broker_facts().shared and servers.missing_database() is None:
-            for warning in app._celeriac.operations.health.warnings(timeout_s=remote.wait_s):
-                click.echo(f"Warning: {warning.text}", err=True)
-            _print_kept_failures(app)
+    try:
+        with cwd_in_path():
+            if servers.broker_facts().shared and servers.missing_database() is None:
+                for warning in app._celeriac.operations.health.warnings(timeout_s=remote.wait_s):
+                    click.echo(f"Warning: {warning.text}", err=True)
+                _print_kept_failures(app)
+    except CeleriacError as error:  # the exit code is about the nodes alone
+        click.echo(f"Warning: Not everything could be checked: {error}", err=True)
 
 
 def _print_kept_failures(app: Celeriac) -> None:

@@ -11,7 +11,13 @@ from contextlib import suppress
 from hashlib import blake2s
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
+from celeriac._core.model.errors import (
+    AccessDenied,
+    BackendError,
+    ImproperlyConfigured,
+    NoStateStore,
+    RightMissing,
+)
 from celeriac._core.model.ids import new_id
 
 _KEY = "exposed:"
@@ -78,8 +84,10 @@ class Exposure:
     def _recall(self, task_id: str) -> str | None:
         try:
             (task,) = self._app._celeriac.state_store.open("the gateway").get_many([_KEY + task_id])
-        except BackendUnavailable:  # including a refused login
-            raise
-        except ImproperlyConfigured:  # the state store is optional, and so is the right to read this key
+        except (
+            NoStateStore,
+            RightMissing,
+            AccessDenied,
+        ):  # the state store is optional, and so is the right to read this key
             return None
         return None if task is None else task.decode(errors="replace")

@@ -11,7 +11,13 @@ from msgspec.structs import replace
 
 from celeriac._core.control.commands import check_can_send
 from celeriac._core.control.messages import queue_of_task
-from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured, InvalidArgument, NotFound
+from celeriac._core.model.errors import (
+    AccessDenied,
+    InvalidArgument,
+    NoStateStore,
+    NotFound,
+    RightMissing,
+)
 from celeriac._core.model.runs.progress import Progress
 from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord
 from celeriac._core.wire.saferepr import saferepr
@@ -175,9 +181,7 @@ class WorkerOperations:
         """List what the workers last wrote to the state store. Without one, and for Celery's workers, there is nothing."""
         try:
             return self._connections.worker_registry().read()
-        except BackendUnavailable:  # including a refused login
-            raise
-        except ImproperlyConfigured:  # there is no state store, or no right to read the list
+        except (NoStateStore, RightMissing, AccessDenied):  # the list is optional, and so is the right to read it
             return []
 
     def lost(self, *, timeout_s: float | None = None) -> Sequence[WorkerRecord]:
