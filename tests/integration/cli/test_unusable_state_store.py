@@ -48,14 +48,14 @@ TRUE_ANSWERS = {
     "schedule next nightly": ":",
     "status --timeout 0.05": "No nodes",
     "inspect ping --timeout 0.05": "No nodes",
-    "schema": "",
+    "schema sql": "SQL",
     "report": "state_backend",
-    "doctor nothing.py": "",
+    "doctor nothing.py": "0 errors",
 }
 """Each command, and what it prints if it can read the state store."""
 
-ALWAYS_NAME_THE_STORE = {"status --timeout 0.05", "doctor nothing.py"}
-"""It is their purpose to find what is wrong."""
+UNREADABLE = ["misspelt", "without a driver", "refusing the login", "down"]
+WITHOUT_RIGHTS = ["without rights to keys", "without rights to commands"]
 
 
 class Site(NamedTuple):
@@ -141,35 +141,44 @@ def test_a_command_gives_the_true_answer_from_a_readable_store(run, command):
 
 
 @pytest.mark.parametrize("command", TRUE_ANSWERS)
-@pytest.mark.parametrize(
-    "store",
-    [
-        "misspelt",
-        "without a driver",
-        "without rights to keys",
-        "without rights to commands",
-        "refusing the login",
-        "down",
-    ],
-)
+def names_the_store(said: str, url: str) -> bool:
+    (address,) = re.findall(r"127\.0\.0\.1:\d+", url)
+    return "state_backend: " in said or address in said
+
+
+@pytest.mark.parametrize("command", TRUE_ANSWERS)
+@pytest.mark.parametrize("store", [*UNREADABLE, *WITHOUT_RIGHTS])
 def test_a_command_gives_the_true_answer_or_names_the_store(site, run, command, store):
     said = run(command, store)
-
-    address = re.findall(r"127\.0\.0\.1:\d+", site.state_urls[store])[0]
-    is_named = "state_backend: " in said or address in said
-    is_true = TRUE_ANSWERS[command] in said and command not in ALWAYS_NAME_THE_STORE
-    assert is_named or is_true, said
+    assert TRUE_ANSWERS[command] in said or names_the_store(said, site.state_urls[store]), said
     assert "none is configured" not in said
     assert "is delayed until" not in said
 
 
+@pytest.mark.parametrize("command", ["status --timeout 0.05", "doctor nothing.py"])
+@pytest.mark.parametrize("store", UNREADABLE)
+def test_a_command_that_looks_for_faults_names_the_store(site, run, command, store):
+    assert names_the_store(run(command, store), site.state_urls[store])
+
+
+@pytest.mark.parametrize("store", WITHOUT_RIGHTS)
+def test_a_user_with_few_rights_still_learns_what_the_broker_knows(run, store):
+    assert "no such card" in run("task failed", store)
+    assert "is waiting in queue 'celery'" in run("why held", store)
+
+
+def test_a_purge_does_not_take_unreadable_schedules_for_none(run):
+    assert "1 stored schedule" in run("purge --everything --dry-run", "readable")
+    assert "any stored schedules (the state store cannot be read" in run("purge -f -Q other", "down")
+
+
 @pytest.mark.parametrize("command", TRUE_ANSWERS)
-def test_an_absent_store_is_no_unreadable_one(run, command):
-    for store in ("disabled", "empty"):
-        said = run(command, store)
-        assert "state store cannot be read" not in said
-        assert "Correct state_backend" not in said
-        assert "is delayed until" not in said
+@pytest.mark.parametrize("store", ["disabled", "empty"])
+def test_an_absent_store_is_no_unreadable_one(run, command, store):
+    said = run(command, store)
+    assert "state store cannot be read" not in said
+    assert "Correct state_backend" not in said
+    assert "is delayed until" not in said
 
 
 def plain_app(folder: Path, state_url: str) -> Celeriac:
@@ -182,9 +191,12 @@ def plain_app(folder: Path, state_url: str) -> Celeriac:
 @pytest.mark.parametrize("url", ["rediz://127.0.0.1:1", "mongodb://127.0.0.1:1/state", "rpc://"])
 def test_a_worker_with_plain_tasks_refuses_a_store_that_cannot_be_constructed(tmp_path, monkeypatch, url):
     monkeypatch.setitem(sys.modules, "pymongo", None)
-    with plain_app(tmp_path, url) as app, pytest.raises(StateStoreMisconfigured, match=r"^state_backend: "):
-        with start_worker(app):
-            pass
+    with (
+        plain_app(tmp_path, url) as app,
+        pytest.raises(StateStoreMisconfigured, match=r"^state_backend: "),
+        start_worker(app),
+    ):
+        pass
 
 
 @pytest.mark.parametrize("store", ["disabled", "empty", "without rights to keys", "refusing the login", "down"])

@@ -20,7 +20,7 @@ import json
 
 from msgspec import Struct
 
-from celeriac._core.model.errors import DecodeError, ImproperlyConfigured
+from celeriac._core.model.errors import DecodeError, KeyMissing
 from celeriac._core.wire.serialization.encryption import WITHOUT_KEYS, EncryptedSerializer
 from celeriac._core.wire.serialization.signing import current_signer
 
@@ -88,7 +88,7 @@ def is_encrypted(stored: bytes) -> bool:
 
 
 def require_key(sealing: Sealing, purpose: Purpose, stored: bytes) -> None:
-    """Raise ImproperlyConfigured unless this process could seal a value as a stored one is sealed.
+    """Raise KeyMissing unless this process could seal a value as a stored one is sealed.
 
     Call it before you replace or extend the stored value. A process without the key would write an unsealed value, and
     the processes that have the key would refuse that from then on.
@@ -96,7 +96,7 @@ def require_key(sealing: Sealing, purpose: Purpose, stored: bytes) -> None:
     if stored.startswith(_SIGNED_PREFIX) and not (sealing.signs and current_signer()):
         raise _no_signing_key(purpose)
     if sealing.keys is WITHOUT_KEYS and is_encrypted(stored):
-        raise ImproperlyConfigured(f"the {purpose[0]} is encrypted; give this process the setting encryption_keys")
+        raise KeyMissing(f"the {purpose[0]} is encrypted; give this process the setting encryption_keys")
 
 
 def not_encrypted(purpose: Purpose) -> DecodeError:
@@ -104,10 +104,8 @@ def not_encrypted(purpose: Purpose) -> DecodeError:
     return DecodeError(f"the {purpose[0]} is not encrypted, which the setting result_require_encryption refuses")
 
 
-def _no_signing_key(purpose: Purpose) -> ImproperlyConfigured:
-    return ImproperlyConfigured(
-        f"the {purpose[0]} has to be signed; call app.setup_security() with a trusted key first"
-    )
+def _no_signing_key(purpose: Purpose) -> KeyMissing:
+    return KeyMissing(f"the {purpose[0]} has to be signed; call app.setup_security() with a trusted key first")
 
 
 def _split_signature(stored: bytes) -> tuple[bytes, bytes]:

@@ -81,7 +81,7 @@ class _RedisTransfer(Transfer):
     def write_keys(self, entries: Sequence[StoredKey]) -> None:
         commands = [("SET", self._key(key), value, *expiry_arguments(ttl_s)) for key, value, ttl_s in entries]
         if commands:
-            check_replies(self._shared.write(commands))
+            check_replies(self._shared.write(commands), self._shared.conn.where)
 
     def _own_prefixes(self, role: Role) -> list[str]:
         """Return the beginnings of the keys to clear. Our prefix alone may also begin the keys of other programs."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 
 import click
 from msgspec import Struct
@@ -119,11 +119,15 @@ def _contents(app: Celeriac, names: Sequence[str] = ()) -> str:
         "dead letter": sum(each.dead for each in queues),
         "failure": sum(each.failed for each in queues),
     }
-    with suppress(CeleriacError), closing(ScheduleStore(app)) as store:  # a purge does not need the state store
-        if store.local_file is None:
-            counts["stored schedule"] = len(store.entries.read())
-
     parts = [counted(count, noun) for noun, count in counts.items() if count]
+
+    try:
+        with closing(ScheduleStore(app)) as store:
+            if store.local_file is None and (entries := store.entries.read()):
+                parts.append(counted(len(entries), "stored schedule"))
+    except CeleriacError as error:  # a purge does not need the state store
+        parts.append(f"any stored schedules (the state store cannot be read: {error})")
+
     if not app._celeriac.operations.servers.broker_facts().admin_sees_all:
         parts.append("any claimed or delayed tasks that this broker does not show")
     return ", ".join(parts)

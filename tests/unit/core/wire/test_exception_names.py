@@ -39,6 +39,7 @@ CELERIAC_ONLY = frozenset(
         errors.JournalLost,
         errors.JournalMismatch,
         errors.TransactionBroken,
+        errors.KeyMissing,
         errors.LoginRefused,
         errors.AccessDenied,
         errors.MissingDependency,
