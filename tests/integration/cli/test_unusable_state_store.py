@@ -152,6 +152,7 @@ def test_a_command_gives_the_true_answer_or_names_the_store(site, run, command, 
     said = run(command, store)
     assert TRUE_ANSWERS[command] in said or names_the_store(said, site.state_urls[store]), said
     assert "none is configured" not in said
+    assert not re.search("history is (off|empty)", said)
     assert "is delayed until" not in said
 
 

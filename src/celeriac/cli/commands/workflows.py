@@ -226,7 +226,9 @@ def _show_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) ->
 
     if wants_json:
         click.echo(as_data.dump(msgspec.to_builtins(found)))
-    if not found.has_history:
+    if found.history_refusal:
+        click.echo(found.history_refusal, err=True)
+    elif not found.has_history:
         print_history_hint()
     # An unknown id gives a graph of one pending task without a name. `states` counts the tasks by state.
     if found.states == {PENDING: 1} and not found.name:

@@ -289,7 +289,7 @@ class TimelineOperations:
             if self._connections.has_history():
                 yield _HISTORY_HAS_EXPIRED.format(what="no run of this task", missing=missing)
             else:
-                yield _HISTORY_IS_OFF.format(missing=missing)
+                yield self._connections.history_refusal() or _HISTORY_IS_OFF.format(missing=missing)
 
 
 def _with_retry_points(shown: list[TimelineRow], task: TaskDetails, stored: StoredJournal | None) -> list[TimelineRow]:

@@ -105,6 +105,8 @@ class WorkflowGraph(Struct, frozen=True):
     canvas_name: str = ""
     """The name of the whole canvas, as in `WorkflowSummary`. Without the history, it is empty unless a failure is kept."""
     canvas_arguments: str | None = None
+    history_refusal: str = ""
+    """Why this user may not read the task history, if that is why `has_history` is false."""
 
 
 class _Task(Struct):
@@ -200,6 +202,7 @@ def build_graph(
         is_group=is_group,
         failed=sorted(failed, key=lambda step: step.failed_at)[:STEPS_MAX],
         has_history=has_history,
+        history_refusal="" if has_history else connections.history_refusal(),
         size=total,
         is_size_exact=has_history and not collector.is_cut_off,
     )
