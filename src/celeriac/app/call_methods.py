@@ -1,9 +1,9 @@
 """Reading the code of a task's `__call__` methods, to learn what they do with a coroutine.
 
 A bridge and a wrapper (`custom_call.py`) call `run` in the same way, and calling one as a trial would repeat its
-effects. They are therefore told apart by their code. A `__call__` is a bridge if it, or a function that it refers to,
-defines a coroutine, belongs to `asyncio.run`, or uses one of `_BRIDGE_NAMES`. The task's body and the functions of
-Celeriac do not count.
+effects. Unless the class has `call_runs_coroutine`, they are therefore told apart by their code. A `__call__` is a
+bridge if it, or a function that it refers to, defines a coroutine, belongs to `asyncio.run`, or uses one of
+`_BRIDGE_NAMES`. The task's body and the functions of Celeriac do not count.
 """
 
 from __future__ import annotations

@@ -2,8 +2,9 @@
 
 Such a `__call__` is one of two kinds. A *bridge* runs the coroutine itself, for example with `asyncio.run`, and needs
 `run` to return it. A wrapper is written for plain functions, for example a ``with`` block around `run`, and needs `run`
-to return only when the body has ended. `call_methods.py` tells them apart (ADR 36), and `CustomCall` replaces the
-task's method `run` with a `_BlockingRun`. The first case that applies decides what that returns:
+to return only when the body has ended. The class says which it has with `call_runs_coroutine`, or else
+`call_methods.py` tells them apart (ADR 36). `CustomCall` replaces the task's method `run` with a `_BlockingRun`. The
+first case that applies decides what that returns:
 
 | `run` is called | It returns | Reason |
 |---|---|---|
@@ -13,7 +14,8 @@ task's method `run` with a `_BlockingRun`. The first case that applies decides w
 | By a wrapper | The body's value | The body must run inside the wrapper's block, and join its Django transaction. |
 
 If `__call__` returns the coroutine or drops it without starting it, the task fails. It would otherwise succeed without
-its work, or do that work outside the wrapper.
+its work, or do that work outside the wrapper. A bridge that was taken for a wrapper fails too, but only after the body
+has run. Both errors name `call_runs_coroutine`.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from __future__ import annotations
 import gc
 import inspect
 import logging
+import re
 import sys
 import weakref
 from functools import partial, update_wrapper
@@ -37,17 +40,28 @@ from celeriac.app.call_methods import has_bridge
 
 log = logging.getLogger("celeriac.worker")
 
+_WANTS_COROUTINE = re.compile(r"coroutine|await")
+"""Matches the errors of asyncio and of ``await`` for a plain value, such as "a coroutine was expected, got 7"."""
+
 
 class CustomCall:
-    """A callable that runs a coroutine task through the `__call__` of its class."""
+    """A callable that runs a coroutine task through the `__call__` of its class.
+
+    Raises:
+        TypeError: The task's `call_runs_coroutine` is invalid.
+    """
 
     def __init__(self, task: TaskLike) -> None:
+        declared = getattr(task, "call_runs_coroutine", None)
+        if declared is not None and not isinstance(declared, bool):
+            raise TypeError(f"task {task.name}: call_runs_coroutine is {declared!r}; use True, False or None")
+
         self._task = task
-        self._is_bridge: bool | None = None
-        """Decided on first use, when the modules that `__call__` refers to are complete."""
+        self._is_bridge = declared
+        """Unless it is declared, it is decided on first use, when the modules that `__call__` refers to are complete."""
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Return the result of `__call__`. Raises ImproperlyConfigured if the body would run after it has returned."""
+        """Return the result of `__call__`. Raises ImproperlyConfigured if that is not of the kind it was taken for."""
         task = self._task
         worker_run = get_worker_run()
         if worker_run is None:  # `map` was called as a plain function
@@ -58,11 +72,20 @@ class CustomCall:
         if not isinstance(task.run, _BlockingRun):
             vars(task)["run"] = _BlockingRun.of(task, is_bridge=self._is_bridge)
 
-        # `_BlockingRun` finds this tuple on the run. For a bridge, it adds each coroutine that it returns to `bodies`.
+        # `_BlockingRun` finds this tuple on the run. It adds to `bodies` each coroutine that it returns to a bridge, or
+        # has run to its end for a wrapper.
         bodies: list[Any] = []
         worker_run.custom_call = (task, running_loop(), bodies)
         try:
             value = task(*args, **kwargs)
+        except (TypeError, ValueError) as error:
+            has_given_value = bool(bodies) and not self._is_bridge
+            if has_given_value and _WANTS_COROUTINE.search(str(error)):
+                raise ImproperlyConfigured(
+                    f"the body of task {task.name} has run, but the __call__ of its class then failed, because it got "
+                    "the body's value instead of a coroutine. Set `call_runs_coroutine = True` in that class"
+                ) from error
+            raise
         finally:
             worker_run.custom_call = None
 
@@ -71,7 +94,8 @@ class CustomCall:
                 value.close()
             raise ImproperlyConfigured(
                 f"task {task.name} is a coroutine, but the __call__ of its class returned before the body had started. "
-                "Define it as `async def __call__`, and await self.run(...) in it"
+                "If it only encloses the call, set `call_runs_coroutine = False` in that class. Otherwise define it as "
+                "`async def __call__`, and await self.run(...) in it"
             )
         return value
 
@@ -156,4 +180,6 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
                 extra={"action": "other_event_loop"},
             )
 
-        return run_body(worker_run, value)
+        result = run_body(worker_run, value)
+        bodies.append(value)
+        return result

@@ -178,3 +178,78 @@ def test_a_call_that_returns_the_coroutine_of_the_body_fails_the_task(app):
 
     with pytest.raises(ImproperlyConfigured, match="before the body had started"):
         app.task(base=Bypasses, shared=False)(answer).apply().get()
+
+
+class Runtime:
+    def execute(self, work):
+        return asyncio.run(work)
+
+    def wait(self, work):
+        async def awaiting():
+            return await work
+
+        return asyncio.run(awaiting())
+
+
+def hidden_bridge(method, **attributes):
+    """Return a base class that reaches its loop through a property, where the search does not look."""
+
+    class Bridge(Task):
+        executor = property(lambda _: getattr(Runtime(), method))
+
+        def __call__(self):
+            return self.executor(self.run())
+
+    return type("Base", (type("Declaring", (Bridge,), attributes),), {})
+
+
+@pytest.mark.parametrize("method", ["execute", "wait"])
+def test_a_declared_bridge_gets_the_coroutine(app, method):
+    task = app.task(base=hidden_bridge(method, call_runs_coroutine=True), shared=False)(answer)
+
+    assert not has_bridge(task)
+    assert task.apply().get() == 42
+
+
+@pytest.mark.parametrize("attributes", [{}, {"call_runs_coroutine": False}])
+@pytest.mark.parametrize("method", ["execute", "wait"])
+def test_a_bridge_that_is_taken_for_a_wrapper_names_the_attribute_and_says_that_the_body_has_run(
+    app, method, attributes
+):
+    task = app.task(base=hidden_bridge(method, **attributes), shared=False)(answer)
+
+    with pytest.raises(ImproperlyConfigured, match=r"has run.*call_runs_coroutine = True"):
+        task.apply().get()
+
+
+def test_a_wrapper_that_looks_like_a_bridge_works_once_it_is_declared(app):
+    class Counts(Task):
+        def __call__(self):
+            self.run_sync = True
+            return self.run()
+
+    class Declared(Counts):
+        call_runs_coroutine = False
+
+    with pytest.raises(ImproperlyConfigured, match="call_runs_coroutine = False"):
+        app.task(base=Counts, name="guessed", shared=False)(answer).apply().get()
+    assert app.task(base=Declared, name="declared", shared=False)(answer).apply().get() == 42
+
+
+def test_other_errors_of_a_wrapper_and_those_of_its_body_stay_as_they_are(app):
+    class Validates(Task):
+        def __call__(self):
+            raise ValueError(f"{self.run()} is too much")
+
+    async def fails():
+        raise ValueError("a coroutine was expected")
+
+    with pytest.raises(ValueError, match="42 is too much"):
+        app.task(base=Validates, shared=False)(answer).apply().get()
+    with pytest.raises(ValueError, match="a coroutine was expected"):
+        app.task(base=Plain, shared=False)(fails).apply().get()
+
+
+def test_an_invalid_declaration_is_refused(app):
+    with pytest.raises(TypeError, match="call_runs_coroutine is 'yes'; use True, False or None"):
+        app.task(base=hidden_bridge("execute", call_runs_coroutine="yes"), shared=False)(answer)
