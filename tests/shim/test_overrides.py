@@ -148,6 +148,12 @@ def replace_encode(**_):
     Backend.encode = lambda self, data: b""
 """
 SCALER = "from celery.worker.autoscale import Autoscaler\nclass Scaler(Autoscaler):\n    def body(self): pass"
+LATE_STEP = """
+from celery import bootsteps
+class Late(bootsteps.Step):
+    def create(self, worker): replace_encode()
+app.steps["worker"].add(Late)
+"""
 STOP_WHEN_READY = "signals.worker_ready.connect(lambda sender, **_: sender.controller.stop(), weak=False)"
 
 
@@ -160,7 +166,7 @@ STOP_WHEN_READY = "signals.worker_ready.connect(lambda sender, **_: sender.contr
             0,
             "the override of Request.execute has no effect",
         ),
-        ("signals.worker_init.connect(replace_encode)", 78, "replaced after the worker had been configured"),
+        (LATE_STEP, 78, "replaced after the worker had been configured"),
         ("signals.worker_process_init.connect(replace_encode)", 1, "replaced after the worker had been configured"),
         (f"{SCALER}\n{STOP_WHEN_READY}", 0, "the override of Scaler.body has no effect"),
         (f"{SCALER}\napp.conf.worker_autoscaler = 'shop:Scaler'", 78, "add ['Scaler.body'] to the setting"),
@@ -172,6 +178,31 @@ def test_an_override_without_effect_is_logged_and_stops_the_worker_unless_it_is_
     done = run(tmp_path, PYTHON, "-m", "celery", "-A", "shop", "worker", "--autoscale", "1,1", code=code)
     attempts = 3 if "worker_process_init" in lines else 1  # a child is started three times
     assert done.stderr.count(said) == attempts, done.stderr
+
+
+ENCODE_IN_WORKER_INIT = """
+import pathlib
+encode = Backend.encode
+
+def noting_encode(self, data):
+    pathlib.Path("encoded").touch()
+    return encode(self, data)
+
+@app.task
+def stop():
+    app.control.shutdown()
+
+signals.worker_init.connect(lambda **_: setattr(Backend, "encode", noting_encode), weak=False)
+signals.worker_ready.connect(lambda **_: stop.delay(), weak=False)
+"""
+
+
+def test_a_method_for_storing_that_is_replaced_in_worker_init_is_called(tmp_path):
+    write(tmp_path, shop=WORKER + ENCODE_IN_WORKER_INIT)
+
+    run(tmp_path, PYTHON, "-m", "celery", "-A", "shop", "worker", "-c", "1", code=0)
+
+    assert (tmp_path / "encoded").exists()
 
 
 def test_the_package_and_its_add_ons_have_no_override_without_effect(tmp_path):

@@ -88,7 +88,29 @@ def test_queues_that_are_assigned_after_the_setup_replace_those_of_the_command_l
     consumed = copy.run_with_worker("jobs", "python", "client.py", "queues", options=("-Q", "old", "--without-mingle"))
 
     assert consumed.split() == ["celery", "celeryd_after_setup"]
+    assert "ignores a change" not in copy.log
     assert ("No module named 'absent_module'" in copy.log) == (copy.python == PYTHON)
+
+
+READ_RESULT = """
+import os
+from celery import Celery
+app = Celery(backend=os.environ["CELERY_BROKER_URL"])
+result = app.send_task("jobs.node_name")
+name = result.get(60)
+days = app.backend.client.ttl(f"celery-task-meta-{result.id}") / 86400
+print(name, result.name, round(days), len(app.control.ping([name], timeout=30, limit=1)))
+"""
+
+
+def test_a_worker_follows_a_name_from_celeryd_init_and_result_settings_from_worker_init(copy):
+    del copy.environment["CELERY_RESULT_BACKEND"]
+    copy.environment.update(WAY="results", MOMENTS="celeryd_init worker_init")
+
+    printed = copy.run_with_worker("jobs", "python", "-c", READ_RESULT, options=("--without-mingle",))
+
+    assert printed.split() == ["scanner@site", "jobs.node_name", "30", "1"]
+    assert "ignores a change" not in copy.log
 
 
 def test_beat_follows_each_change_of_the_schedule_that_celery_follows(copy):

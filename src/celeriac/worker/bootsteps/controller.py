@@ -132,6 +132,13 @@ class WorkController(MissingAttributeHints):
         ):
             self.config = replace(self.config, events=replace(config.events, gossip=True))
 
+    def _rename(self, hostname: str) -> None:
+        """Change the node name of a worker that has no configuration yet."""
+        self.hostname = hostname
+        self.options["hostname"] = hostname
+        self.consumer.hostname = hostname
+        self.consumer.event_dispatcher.hostname = hostname
+
     def _follow_changes(self) -> None:
         """Apply to `config` what user code has changed in the app meanwhile. Only `AppWorker` does that."""
 

@@ -87,7 +87,15 @@ def store(_moment, worker):
         setattr(worker, name, object())
 
 
+def keep_results(moment, worker):
+    if moment == "celeryd_init":
+        worker.hostname = "scanner@site"
+    else:
+        app.conf.update(result_backend=app.conf.broker_url, result_expires=30 * 86400, result_extended=True)
+
+
 WAYS = {
+    "results": keep_results,
     "settings": change_settings,
     "objects": change_objects,
     "assignment": assign_queues,
@@ -167,6 +175,11 @@ def note(moment):
 @app.task
 def echo(value):
     return value
+
+
+@app.task(bind=True)
+def node_name(self):
+    return self.request.hostname
 
 
 @app.task
