@@ -97,6 +97,22 @@ def test_habits_are_found_without_importing_the_project_and_similar_code_is_left
     ]
 
 
+OWN_SENDER = """
+def notify(control, task):
+    control.send_task("reload", expiration=5)
+    control.send_task("reload", countdwn=5)  # warning: did you mean countdown
+    task.apply_async(expiration=5)  # warning: expiration
+
+class Control:
+    def send_task(self, payload, expiration=None, **options): ...
+"""
+
+
+def test_a_parameter_of_a_files_own_send_task_is_not_taken_for_an_option(tmp_path):
+    write(tmp_path, control=OWN_SENDER)
+    assert_marked_lines(tmp_path, doctor(tmp_path, "doctor --json"))
+
+
 def test_options_without_effect_are_found_in_the_loaded_app(tmp_path):
     write(
         tmp_path,

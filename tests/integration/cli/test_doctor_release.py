@@ -43,6 +43,9 @@ CODE = """
     @app.task(base=Supplying)
     def query(session): ...
 
+    @app.task(base=Supplying, typing=False)
+    def prune(session): ...
+
     @app.task(durable=True)
     def subscribe(user):
         durable.step("charge", Path("charge").touch)
@@ -76,12 +79,14 @@ def test_doctor_names_the_stored_calls_that_the_code_cannot_run(site):
     (step("echo", 1) | step("remind", "fr") | step("ship")).delay()
     site.send("removed", countdown=WEEK_S).revoke()
     site.send("query")
+    site.send("prune")
     site.app.send_task("billing.charge", queue="billing")
     site.app.schedules.add("paused", "jobs.removed", 3600, enabled=False)
     found = report(site, code=0)
     assert "warning: this code may be unable to run 1 call of jobs.query" in found
     assert "the queue billing may be that of another app" in found
-    assert "read 4 of 4 stored calls" in found
+    assert "jobs.prune" not in found
+    assert "read 5 of 5 stored calls" in found
 
     first = site.send("remind", "ann")
     site.send("remind", "bob", countdown=WEEK_S)

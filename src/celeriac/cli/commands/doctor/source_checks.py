@@ -157,6 +157,8 @@ class _Reader(ast.NodeVisitor):
         """The dotted name that each imported name stands for, or "" for one that a conditional ``from`` has imported."""
         self._groups: set[str] = set()
         """The variables that were assigned a ``group(...)``."""
+        self._own_parameters: set[tuple[str, str]] = set()
+        """``(function, parameter)`` for the file's own functions with a name in `_SENDS`."""
         self._function: ast.FunctionDef | ast.AsyncFunctionDef | None = None
         self._is_conditional = False
         """Whether the current code is prepared for a missing name, as under ``except ImportError`` or ``hasattr``."""
@@ -201,6 +203,13 @@ class _Reader(ast.NodeVisitor):
             name = f"{node.module}.{alias.name}"
             if name.startswith("celery."):
                 self._source.optional_names.append((name, Location(self._file, alias.lineno)))
+
+    def visit_Module(self, node: ast.Module) -> None:
+        for function in ast.walk(node):
+            if isinstance(function, (ast.FunctionDef, ast.AsyncFunctionDef)) and function.name in _SENDS:
+                parameters = (*function.args.args, *function.args.kwonlyargs)
+                self._own_parameters.update((function.name, parameter.arg) for parameter in parameters)
+        self.generic_visit(node)
 
     def visit_If(self, node: ast.If) -> None:
         self._visit_conditional(node, bool(_EXISTENCE_TESTS.search(ast.unparse(node.test))))
@@ -329,6 +338,10 @@ class _Reader(ast.NodeVisitor):
             name = keyword.arg or ""
             value = given[keyword.arg]
             if known is CALL_OPTIONS and name in _OPTIONS_OF_PROCESS_POOLS:
+                continue
+            # An override may declare a real option, such as `queue`, and pass it on. That one is still checked.
+            is_effective = name in known and not advice_on_call_option(name)
+            if (_last_name(call.func), name) in self._own_parameters and not is_effective:
                 continue
 
             if name not in known and (meant := nearest(name, known)):
