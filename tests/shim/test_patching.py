@@ -223,13 +223,137 @@ def test_setdefault_assigns_a_setting_until_the_configuration_is_read(check):
     check(program, "5 2 4 celery", "None acme", "5 3")
 
 
-def test_setdefault_returns_the_value_and_still_assigns_after_a_read_of_an_assigned_setting(run):
+def test_setdefault_keeps_a_configured_value_after_whatever_reads_a_setting_in_celery(check):
     program = """
-    conf = Celery(worker_concurrency=2).conf
-    print(conf.worker_concurrency, conf.setdefault("task_time_limit", 5), conf.task_time_limit)
+    from celery import Task
+
+    def fallback_wins(use, *, is_before_source):
+        site = Celery(broker="memory://", set_as_current=False)
+        if is_before_source:
+            use(site)
+        site.config_from_object({"task_default_queue": "orders"})
+        if not is_before_source:
+            use(site)
+        site.conf.setdefault("task_default_queue", "fallback")
+        return site.conf.task_default_queue == "fallback"
+
+    def one(): pass
+
+    uses = {
+        "assigned": lambda site: site.conf.broker_url,
+        "unassigned": lambda site: site.conf.task_time_limit,
+        "task": lambda site: site.task(one, shared=False).max_retries,
+        "registration": lambda site: site.register_task(type("One", (Task,), {"name": "one", "run": print})()),
+        "control": lambda site: site.control,
+        "log": lambda site: site.log,
+        "declaration": lambda site: site.task(one, shared=False),
+        "membership": lambda site: "broker_url" in site.conf,
+        "nothing": lambda site: None,
+    }
+    for is_before_source in (False, True):
+        print(*(name for name, use in uses.items() if fallback_wins(use, is_before_source=is_before_source)))
     """
-    assert run(celery_python(), program) == ["2 None None"]
-    assert run(PYTHON, program) == ["2 5 5"]
+    check(program, "declaration membership nothing", "declaration membership nothing")
+
+
+def test_setdefault_warns_if_it_replaces_a_configured_value(run):
+    program = """
+    import warnings
+
+    configured = {"task_default_queue": "orders", "task_time_limit": 5, "task_soft_time_limit": 1, "redis_password": "a1"}
+    conf = Celery(config_source=configured).conf
+    print(conf.setdefault("task_default_queue", "fallback"))
+    conf.setdefault("redis_password", "b2")
+    conf.setdefault("task_time_limit", 5)  # the same
+    conf.setdefault("worker_concurrency", 2)  # not configured
+    conf.setdefault("task_soft_time_limit", 2)
+    conf.task_soft_time_limit = 3  # no longer a fallback
+    with warnings.catch_warnings(record=True) as seen:
+        conf.timezone
+    for one in seen:
+        print(str(one.message).partition(", because")[0])
+    """
+    assert run(PYTHON, program) == [
+        "fallback",
+        "conf.setdefault() has set redis_password to '********', which replaces the configured '********'",
+        "conf.setdefault() has set task_default_queue to 'fallback', which replaces the configured 'orders'",
+    ]
+
+
+def test_annotations_reach_a_direct_call_an_early_read_and_subclasses(check):
+    program = """
+    from celery import Task
+
+    class Export(Task):
+        name, folder = "export", None
+        def run(self):
+            return self.folder
+
+    def marked(function):
+        return lambda *args: f"<{function(*args)}>"
+
+    def subclass(name, base=Export, **own):
+        return type(name, (base,), {"name": name, **own})
+
+    annotations = {"export": {"folder": "exports", "max_retries": 9, "@run": marked}, "annotated": {"folder": "other"}}
+    site = Celery(broker="memory://", task_annotations=annotations)
+    earlier = site.register_task(subclass("earlier")())
+    annotated = site.register_task(subclass("annotated")())
+    export = site.register_task(Export())
+    print(export.max_retries, export.run(), export(), earlier(), annotated())
+
+    later = [subclass("plain"), subclass("own", folder="own"), subclass("runs", run=lambda _: 1)]
+    later.append(subclass("below", later[1]))
+    print(*(site.register_task(cls())() for cls in later))
+    """
+    check(program, "9 <exports> <exports> <exports> <other>", "<exports> <own> 1 <own>")
+
+
+def test_a_receiver_of_on_after_configure_can_use_the_task_whose_binding_reads_the_configuration(check):
+    program = """
+    site = Celery(broker="memory://", task_annotations={"*": {"max_retries": 9}})
+
+    @site.task(name="report", shared=False)
+    def report(): pass
+
+    @site.on_after_configure.connect
+    def schedule(sender, **_):
+        sender.add_periodic_task(60, report.s(), name="hourly")
+
+    print(report.max_retries, *site.conf.beat_schedule, site.tasks["report"] is report._get_current_object())
+    """
+    check(program, "9 hourly True")
+
+
+def test_an_assigned_pattern_of_hidden_settings_hides_what_it_matches(check):
+    program = """
+    from celery.app import utils
+
+    app.conf.update(PARTNER_PIN=471147, partner={"door_pin": "471147"})
+    print(app.conf.humanize().count("471147"))
+    utils.HIDDEN_SETTINGS = re.compile(utils.HIDDEN_SETTINGS.pattern + "|_PIN", re.IGNORECASE)
+    print(app.conf.humanize().count("471147"), app.bugreport().count("471147"))
+    """
+    check(program, "2", "0 0")
+
+
+def test_a_router_uses_the_queues_that_it_is_given(check):
+    program = """
+    from celery.exceptions import QueueNotFound
+
+    def found(router):
+        for find in (router.expand_destination, lambda name: router.route({"queue": name}, "add")):
+            try:
+                yield find("leftovers")["queue"].name
+            except QueueNotFound:
+                yield "missing"
+
+    strict = Celery(broker="memory://", task_queues={"celery": {}}, task_create_missing_queues=False).amqp
+    print(*found(strict.Router()), *found(strict.Router(create_missing=True)))
+    print(*found(strict.Router(strict.Queues({"celery": {}}, create_missing=True))))
+    print(*found(app.amqp.Router(queues=strict.queues)))
+    """
+    check(program, "missing missing missing missing", "leftovers leftovers", "missing missing")
 
 
 def test_nested_patches_apply_and_are_undone(check):

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import numbers
 import os
-import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from fnmatch import fnmatchcase
@@ -166,12 +165,7 @@ MODULES = {
         """AppPickler BUGREPORT_INFO E_MIX_NEW_INTO_OLD E_MIX_OLD_INTO_NEW appstr detect_settings filter_hidden_settings
         sanitize_url""",
         "pickle or print the app itself, read app.conf, and show it without secrets with its table() or app.bugreport()",
-        constants={
-            "FMT_REPLACE_SETTING": "{replace:<36} -> {with_}",
-            "HIDDEN_SETTINGS": re.compile(
-                "API|TOKEN|KEY|SECRET|PASS|PROFANITIES_LIST|SIGNATURE|DATABASE|BEAT_DBURI", re.IGNORECASE
-            ),
-        },
+        constants={"FMT_REPLACE_SETTING": "{replace:<36} -> {with_}"},
         exported="appstr filter_hidden_settings sanitize_url",
     ),
     "celery.canvas": Names(

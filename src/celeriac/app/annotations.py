@@ -6,7 +6,8 @@ An *annotation* is here a mapping of attribute names to values, as in Celery, an
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain
 from types import FunctionType, MethodType
 from typing import Any
 
@@ -28,10 +29,11 @@ _NOT_SET = object()
 """The replaced value of an attribute that the task's instance did not have. Undoing the annotation deletes it."""
 
 
-def annotate(task: TaskLike, annotations: Any) -> None:
+def annotate(task: TaskLike, annotations: Any, bases: Sequence[TaskLike]) -> None:
     """Apply the matching annotations to `task`, in place of those that were applied before.
 
     A function becomes a method, except as `preload`. A key such as ``"@run"`` names a decorator for the existing method.
+    The task inherits the annotations of `bases`, which are tasks of its base classes, nearest first.
 
     Raises:
         ImproperlyConfigured: `annotations` is malformed.
@@ -39,7 +41,12 @@ def annotate(task: TaskLike, annotations: Any) -> None:
     """
     _undo_annotations(task)
 
-    for annotation in _matching_annotations(task, annotations):
+    own = list(_matching_annotations(task, annotations))
+    inherited = _inherited_annotation(task, annotations, bases)
+    for name in chain.from_iterable(own):  # otherwise a decorator for all tasks would be applied twice
+        inherited.pop(name, None)
+
+    for annotation in (inherited, *own):
         for name, value in annotation.items():
             if name.startswith(DECORATOR_PREFIX):
                 plain = name[len(DECORATOR_PREFIX) :]
@@ -54,6 +61,20 @@ def annotate(task: TaskLike, annotations: Any) -> None:
             else:
                 _check_name(task, name)
                 _set_attribute(task, name, MethodType(value, task) if isinstance(value, FunctionType) else value)
+
+
+def _inherited_annotation(task: TaskLike, annotations: Any, bases: Sequence[TaskLike]) -> dict[str, Any]:
+    """Return the annotations of `bases` as one, without the attributes that the task or a nearer class defines."""
+    classes = type(task).__mro__
+    inherited: dict[str, Any] = {}
+    for base in reversed(bases):
+        defined = set(vars(task)) - {"throws"}  # binding gives that to every task
+        defined.update(*map(vars, classes[: classes.index(type(base))]))
+
+        for annotation in _matching_annotations(base, annotations):
+            names = [name for name in annotation if name.removeprefix(DECORATOR_PREFIX) not in defined]
+            inherited.update({name: annotation[name] for name in names})
+    return inherited
 
 
 def _undo_annotations(task: TaskLike) -> None:
