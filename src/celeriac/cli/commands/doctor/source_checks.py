@@ -332,16 +332,19 @@ class _Reader(ast.NodeVisitor):
         if self._is_own and target.startswith("celery."):
             self._source.patched_names.append((target, Location(self._file, call.lineno)))
 
+    def _is_other_parameter(self, call: ast.Call, name: str) -> bool:
+        """Return whether a keyword belongs to another function that is named like one of ours."""
+        # An override may declare a real option, such as `queue`, and pass it on. That one is still checked.
+        is_effective = name in CALL_OPTIONS and not advice_on_call_option(name)
+        is_own = (_last_name(call.func), name) in self._own_parameters
+        return name in _OPTIONS_OF_PROCESS_POOLS or (is_own and not is_effective)
+
     def _check_options(self, call: ast.Call, known: frozenset[str]) -> None:
         given = {keyword.arg: _literal(keyword.value) for keyword in call.keywords}
         for keyword in call.keywords:
             name = keyword.arg or ""
             value = given[keyword.arg]
-            if known is CALL_OPTIONS and name in _OPTIONS_OF_PROCESS_POOLS:
-                continue
-            # An override may declare a real option, such as `queue`, and pass it on. That one is still checked.
-            is_effective = name in known and not advice_on_call_option(name)
-            if (_last_name(call.func), name) in self._own_parameters and not is_effective:
+            if known is CALL_OPTIONS and self._is_other_parameter(call, name):
                 continue
 
             if name not in known and (meant := nearest(name, known)):
