@@ -75,7 +75,12 @@ def test_a_new_console_shows_the_charts_of_earlier_runs_and_samples(shop, api):
     for result in [shop.send_task("total", ([number],)) for number in range(3)] + [shop.send_task("total", (None,))]:
         runs_of(shop, result.id)
     shop.send_task("add", (1, 2), queue="charted")
-    eventually(lambda: any(point["waiting"] for point in api.get("activity")["points"]), WAIT_S)
+
+    def is_charted():
+        api.get("queues")  # as every open page does; an idle console that nobody watches finds a new queue much later
+        return any(point["waiting"] for point in api.get("activity")["points"])
+
+    eventually(is_charted, WAIT_S)
 
     with serving(console_app(shop)) as client:
         activity = Api(client).get("activity", period="1h")
