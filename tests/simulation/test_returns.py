@@ -230,3 +230,22 @@ def test_a_burst_that_passes_quickly_does_not_send_a_few_long_waits_away(make):
     cluster.run(30)
     assert len(cluster.starts(task="fast")) == 900
     assert deliveries_in(cluster, 10) >= 300
+
+
+@pytest.mark.parametrize(("calls", "expires_s", "held_s"), [(20, 8, 2), (700, 120, 26), (700, 120, 110), (2000, 40, 5)])
+@pytest.mark.parametrize("obstacle", ["pause", "rate"])
+def test_calls_that_stay_away_return_in_time_to_run_before_they_expire(make, obstacle, calls, expires_s, held_s):
+    cluster = make(t=None if obstacle == "pause" else HOURLY)
+    (node,) = cluster.nodes
+    if obstacle == "pause":
+        node.events.append(PausesChanged(frozenset("t")))
+    cluster.send("a" * calls, expires=datetime.fromtimestamp(cluster.clock.wall() + expires_s, timezone.utc))
+    cluster.run(held_s)
+    assert len(cluster.starts()) <= 1
+
+    if obstacle == "pause":
+        node.events.append(PausesChanged(frozenset()))
+    else:
+        LimitTable(cluster.store.kv).change_override(HOURLY.shared[0].name, "", lambda _: Override(rate="1000/s"))
+    cluster.run(expires_s - held_s)
+    assert len(cluster.starts()) == calls
