@@ -21,6 +21,7 @@ from celeriac._client.options import resolve_options_by_name
 from celeriac._client.own_message import celery_options, native_options, options_needing_message
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.model.advice.tolerance import follows_celery, warn_no_effect
+from celeriac._core.model.calls.options import MAP_DEFAULTS
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS, ServedTask
 from celeriac._core.model.workflows.canvas import Expression, Leaf, apply_partial, parts_of
@@ -31,7 +32,6 @@ _ADDRESS = ADDRESS | {"exchange_type"}
 ROUTE_OPTIONS = _ADDRESS | {"priority"}
 _ARRAYS = (list, tuple)
 _TIME_LIMITS = ("time_limit", "soft_time_limit")
-_INHERITED = ("serializer", "compression", "expires", "ignore_result")
 
 
 def expands(task: TaskLike) -> bool:
@@ -97,7 +97,7 @@ def inherited_options(app: AppLike, kwargs: Mapping[str, Any]) -> dict[str, Any]
     if follows_celery() and not is_expanded:
         return {}
 
-    options = {name: value for name in _INHERITED if (value := explicit_option(task, name)) is not None}
+    options = {name: value for name in MAP_DEFAULTS if (value := explicit_option(task, name)) is not None}
     items = kwargs.get("it")
     if not is_expanded and isinstance(items, _ARRAYS):
         # All items run in one task, so its time limits are those of one item times their number.

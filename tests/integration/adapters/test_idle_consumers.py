@@ -518,7 +518,7 @@ def test_a_full_or_polling_consumer_sweeps_only_when_a_probe_sees_a_lease_end(st
     else:
         sent = store.send("q4", lane="order:a", ordered=True)
         eventually(lambda: quiet.has(sent))
-        assert not broker.wakeups.is_claiming()
+        assert not broker.wakeups.notifications_suffice()
     broker.wakeups._probe_valid_until = 0
     broker.sweep()
     probe = SqlProbe(broker)
@@ -551,9 +551,9 @@ def test_a_consumer_polls_only_while_messages_come_unannounced(store, quiet, mon
     eventually(lambda: quiet.has(second))  # without a probe
 
     if ending == "a notification":
-        assert not wakeups.is_claiming()
+        assert not wakeups.notifications_suffice()
         store.send("q4")
-    eventually(lambda: (quiet.run(), wakeups.is_claiming())[-1])
+    eventually(lambda: (quiet.run(), wakeups.notifications_suffice())[-1])
 
 
 # ---------------------------------------------------------------- lanes on PostgreSQL
@@ -566,7 +566,7 @@ def test_a_consumer_that_has_emptied_the_lanes_does_not_poll(store, quiet, count
     quiet.broker.lanes.skip_lanes(frozenset({"limit:empty"}))
     store.sender.publish(batch := [message("q4", lane=f"fair:{number % 2}") for number in range(count)])
     eventually(lambda: all(map(quiet.has, batch)))
-    assert quiet.broker.wakeups.is_claiming()
+    assert quiet.broker.wakeups.notifications_suffice()
 
 
 @on_postgres
@@ -586,7 +586,7 @@ def test_a_lane_that_opens_needs_no_probe_and_only_one_that_is_held_up_is_polled
     eventually(wakeups.woken_queues)
     eventually(lambda: (quiet.run(), not wakeups.woken_queues())[-1])
     assert not quiet.has(sent)
-    assert wakeups.is_claiming() == (obstacle != "ordered")
+    assert wakeups.notifications_suffice() == (obstacle != "ordered")
 
     if obstacle == "paused":
         other.lanes.resume_lanes("q4", ["a"])
@@ -599,7 +599,7 @@ def test_a_lane_that_opens_needs_no_probe_and_only_one_that_is_held_up_is_polled
 
     wakeups._polls_until = 0
     wakeups.probe()
-    assert wakeups.is_claiming()
+    assert wakeups.notifications_suffice()
 
 
 @on_postgres
@@ -608,10 +608,10 @@ def test_a_probe_renews_the_polling_of_a_lane_that_stays_held_up(store, quiet):
     store.send("q4", lane="a", ordered=True)
     assert store.open().take(["q4"], 1, 0)
     store.send("q4", lane="a", ordered=True)
-    eventually(lambda: (quiet.run(), not wakeups.is_claiming())[-1])
+    eventually(lambda: (quiet.run(), not wakeups.notifications_suffice())[-1])
     wakeups._polls_until = 0
     wakeups.probe()
-    assert not wakeups.is_claiming()
+    assert not wakeups.notifications_suffice()
 
 
 @on_postgres
@@ -634,7 +634,7 @@ def test_closed_lanes_are_not_polled_and_a_probe_finds_an_unannounced_message_be
     for _ in range(2):
         run_probe(store, quiet)
         quiet.run()
-        assert wakeups.is_claiming()
+        assert wakeups.notifications_suffice()
     assert quiet.got == []
 
     store_unannounced(store, sent := message("q4", lane="open", ordered=ordered))
@@ -734,7 +734,7 @@ def test_a_countdown_needs_no_probe_and_no_other_consumer_although_it_was_sent_w
     quiet.consumer.want(4)
     eventually(lambda: quiet.has(sent))
     assert time.time() >= sent.eta_at
-    assert quiet.broker.wakeups.is_claiming(), "it has polled"
+    assert quiet.broker.wakeups.notifications_suffice(), "it has polled"
 
 
 @on_postgres

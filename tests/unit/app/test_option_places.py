@@ -10,6 +10,7 @@ import pytest
 from celeriac import Celeriac, Limit, Task
 from celeriac._core.limits.lanes import LANE_HEADER
 from celeriac._core.model.calls.options import OPTIONS, TASK_OPTIONS
+from celeriac._core.model.runs.context import get_current_run
 from celeriac.app.review import review_app
 from celeriac.cli.commands.doctor.option_checks import check_attributes
 from celeriac.testing import Sandbox
@@ -117,18 +118,25 @@ CALLS = {
     "by name": lambda task, value: task.app.send_task(task.name, [value]),
     "callback": lambda task, value: step(task, "echo", value).apply_async(link=task.s()),
     "error callback": lambda task, value: step(task, "first", []).on_error(task.si(value)).delay(),
+    "map": lambda task, value: task.map([value]).delay(),
+    "starmap": lambda task, value: task.starmap([(value,)]).delay(),
+    "chunks": lambda task, value: task.chunks([(value,)], 1).delay(),
     "schedule": lambda task, value: task.app.schedules.trigger(task.app.schedules.add("job", task.s(value), 9000).name),
 }
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings(
+    "ignore:job. map, starmap and chunks call the task as a function"
+)  # an option of the worker
 @pytest.mark.parametrize("name", sorted(VALUES.keys() - {"atomic"}))  # tests/integration/features/atomic has a database
 def test_every_way_of_calling_gives_the_message_that_delay_gives(name):
     """The worker applies the other options to whatever has a message of its own."""
     requests = {}
 
     def record(self, tenant, _unused=None):
-        fields = self.request.fields
+        # An item of a map is called as a function, and the message is then that of the map.
+        fields = self.request.fields or get_current_run().context.fields
         lane = fields.headers.get(LANE_HEADER, "").rpartition(":")[0]  # without the digest of the value
         route = fields.queue, fields.priority, lane, fields.properties.get("delivery_mode")
         times = fields.time_limit_s, fields.soft_time_limit_s, fields.expires is None

@@ -69,7 +69,7 @@ class Wakeups(ABC):
         """
         return None
 
-    def is_claiming(self) -> bool:
+    def notifications_suffice(self) -> bool:
         """Return whether the listener claims or announces all that becomes ready, so no commit need claim. Never raises."""
         return False
 
