@@ -19,7 +19,7 @@ def superseded_among(app: AppLike, task_ids: Sequence[str]) -> list[str]:
     store = app._celeriac.state_store.open_if_any()
     if store is None:  # no task is debounced
         return []
-    return [*successors_of_runs(store, task_ids)]
+    return [*successors_of_runs(app, store, task_ids)]
 
 
 def successor_of(app: AppLike, task_id: str, *, has_run: bool = False) -> str:
@@ -33,5 +33,5 @@ def successor_of(app: AppLike, task_id: str, *, has_run: bool = False) -> str:
         if successor := decode(data, Successor):
             return successor.id
         if has_run:
-            return successors_of_runs(store, [task_id]).get(task_id, "")
+            return successors_of_runs(app, store, [task_id]).get(task_id, "")
     return ""

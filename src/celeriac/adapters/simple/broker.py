@@ -48,13 +48,14 @@ from celeriac._core.model.message import (
 from celeriac._core.model.ports import OptionalState, StateBackend
 from celeriac._core.model.ports.markers import ForeignState
 from celeriac._core.model.stores.facts import BrokerFacts
+from celeriac._core.model.stores.priorities import LEVELS, NORMAL, priority_level
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.wire.envelope import Envelope, decode_envelope, encode_envelope, with_counters
 from celeriac.adapters.base.denials import Denials, Use
 from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.outages import OutageWatch
-from celeriac.adapters.base.priorities import LEVELS, NORMAL, QueueOrder, priority_level, validate_message
+from celeriac.adapters.base.priorities import QueueOrder, validate_message
 from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.adapters.base.state_failures import StateFailures
 from celeriac.adapters.registry import open_backend_class

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from celeriac._core.model.message import Depth
 from celeriac._core.model.stores.facts import Durability
-from celeriac.adapters.base.priorities import NORMAL
+from celeriac._core.model.stores.priorities import NORMAL
 from celeriac.adapters.simple.broker import SimpleBroker
 from celeriac.adapters.simple.queues import QueueItem, Received, Traits
 

@@ -25,7 +25,7 @@ from celeriac._core.model.ports.transfer import (
     StoredMessage,
     Transfer,
 )
-from celeriac.adapters.base.priorities import priority_level
+from celeriac._core.model.stores.priorities import priority_level
 from celeriac.adapters.sql import chords, failures, kv, schema
 from celeriac.adapters.sql.by_key import delete_matching, delete_rows
 from celeriac.adapters.sql.database import Database

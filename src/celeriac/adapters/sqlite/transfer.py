@@ -18,7 +18,7 @@ from celeriac._core.model.ports.transfer import (
     StoredKey,
     StoredMessage,
 )
-from celeriac.adapters.base.priorities import priority_level
+from celeriac._core.model.stores.priorities import priority_level
 from celeriac.adapters.sqlite import chords, kv
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
 from celeriac.adapters.sqlite.driver import ClockedConnection

@@ -6,7 +6,7 @@ import asyncio
 import itertools
 import logging
 from contextlib import suppress
-from datetime import timedelta
+from datetime import datetime, timedelta, timezone
 
 import pytest
 
@@ -17,6 +17,8 @@ from celeriac.exceptions import BackendUnavailable, ImproperlyConfigured, TaskRe
 from celeriac.operations import FailureFilter, WaitingFilter
 from celeriac.testing import Sandbox
 from support.ways import add_helper_tasks, clock_off_by, in_batch, in_chain, in_transaction
+
+FAR_AHEAD = datetime(2100, 1, 1, tzinfo=timezone.utc)
 
 
 @pytest.fixture
@@ -360,6 +362,77 @@ def test_the_calls_of_a_backlog_do_not_give_way_to_a_later_burst_in_another_queu
     app.operations.queues.resume("celery")
     sandbox.advance(10)
     assert revisions_of(runs) == [0, 2]
+
+
+@pytest.mark.parametrize("sender", ["plain", "own id"])  # the sender records the first kind, and a worker the second
+@pytest.mark.parametrize(
+    ("earlier", "later", "gives_way"),
+    [
+        ({}, {"expires": 500}, False),
+        ({"expires": 500}, {"expires": 400}, False),
+        ({"expires": 500}, {"expires": 500}, True),
+        ({"expires": 500}, {"expires": 497}, True),  # it is sent six seconds later
+        ({"expires": 500}, {}, True),
+        ({"expires": FAR_AHEAD}, {"expires": FAR_AHEAD}, True),
+        ({"expires": FAR_AHEAD}, {"expires": FAR_AHEAD - timedelta(seconds=1)}, False),
+        ({}, {"priority": "low"}, False),
+        ({"priority": 7}, {"priority": 6}, False),
+        ({"priority": 7}, {"priority": 7}, True),
+        ({"priority": 5}, {}, True),
+        ({}, {"route_name": "bulk"}, False),
+    ],
+    ids=str,
+)
+def test_a_call_gives_way_only_to_a_later_burst_that_is_as_sure_to_run(app, sandbox, sender, earlier, later, gives_way):
+    def route(name, args, kwargs, options, **_):
+        return {"priority": 1} if options.get("route_name") == "bulk" else None
+
+    def send_with(options):
+        if sender == "plain":
+            return lambda task, revision: task.apply_async([revision], **options)
+        return lambda task, revision: task.apply_async([revision], task_id=f"call-{revision}", **options)
+
+    app.conf.task_routes = [route]
+    index, runs = define(app, sandbox, rate_limit="1/m")
+    send_bursts(sandbox, index, [send_with(earlier)] * 3 + [send_with(later)])
+    sandbox.advance(300)
+    assert sorted(revisions_of(runs)) == ([0, 1, 3] if gives_way else [0, 1, 2, 3])
+
+
+@pytest.mark.parametrize(
+    ("later", "expected"), [({}, [0, 1]), ({"expires": 9}, [0, 0, 1]), ({"priority": 1}, [0, 0, 1])]
+)
+def test_a_retry_gives_way_only_to_a_waiting_call_that_is_as_sure_to_run(app, sandbox, later, expected):
+    runs = []
+
+    @app.task(bind=True, debounce=5, debounce_by="doc")
+    def index(self, revision, doc=1):
+        runs.append(revision)
+        if len(runs) == 1:
+            raise self.retry(countdown=3)
+
+    index.delay(0)
+    sandbox.advance(6)
+    index.apply_async([1], **later)
+    sandbox.advance(20)
+    assert runs == expected
+
+
+@pytest.mark.parametrize(
+    ("url", "ascending"),
+    [
+        ("memory://", [0, "low", None, "high", 9]),
+        ("redis://", [9, 6, 3, None, "high"]),
+        ("amqp://", [None, "low", "normal", "high"]),
+        ("amqp://", [0, 3, 200, "high"]),
+    ],
+)
+def test_the_broker_says_which_priority_is_lower(url, ascending):
+    with Celeriac(broker=url, set_as_current=False) as app:
+        is_lower = app._celeriac.producer.unopened_broker().is_lower_priority
+    for lower, higher in itertools.combinations(ascending, 2):
+        assert is_lower(lower, higher)
+        assert not is_lower(higher, lower)
 
 
 def test_identical_calls_of_a_backlog_give_way_but_not_to_another_key(app, sandbox):
