@@ -28,9 +28,9 @@ def make_app(**settings) -> Celeriac:
         raise ValueError(text)
 
     @app.task(name="flaky", bind=True)
-    def flaky(self, countdown=0):
+    def flaky(self, countdown=0, **options):
         if not self.request.retries:
-            raise self.retry(exc=KeyError("first"), countdown=countdown)
+            raise self.retry(exc=KeyError("first"), countdown=countdown, **options)
         return "second"
 
     @app.task(name="quiet", ignore_result=True)

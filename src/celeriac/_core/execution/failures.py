@@ -157,7 +157,7 @@ def final_record(final: FinalState, head: Head, reply_to: str, results: ResultPo
         reply_to=reply_to,
         serializer=accepted_serializer(results.serializer, results.accept),
     )
-    return encode_failure(record_head, exception_of(final), traceback=None, done_at=wall, state=final.state)
+    return encode_failure(record_head, exception_of(final), traceback=final.note, done_at=wall, state=final.state)
 
 
 def shown_result(task: Runnable, labels: RequestLabels | RequestFields, value: object) -> str:

@@ -337,7 +337,7 @@ class ThreadExecutor:
             # skips the body, and only calls the hooks and records the failure.
             slot.shield.close()
             name = type(reported_error(error)).__name__
-            result = slot.runner.perform(replace(job, final_state=("FAILURE", name, error.args, (), False, None)))
+            result = slot.runner.perform(replace(job, final_state=("FAILURE", name, error.args, (), False, None, None)))
 
         if os.getpid() != self._pid:
             # The task forked and this is the forked process. Only the original reports the outcome.
