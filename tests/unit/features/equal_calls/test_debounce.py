@@ -19,6 +19,7 @@ from celeriac.testing import Sandbox
 from support.ways import add_helper_tasks, clock_off_by, in_batch, in_chain, in_transaction
 
 FAR_AHEAD = datetime(2100, 1, 1, tzinfo=timezone.utc)
+BY_ROUTE = {"headers": {"priority": "low, by a route"}}
 
 
 @pytest.fixture
@@ -379,13 +380,13 @@ def test_the_calls_of_a_backlog_do_not_give_way_to_a_later_burst_in_another_queu
         ({"priority": 7}, {"priority": 6}, False),
         ({"priority": 7}, {"priority": 7}, True),
         ({"priority": 5}, {}, True),
-        ({}, {"route_name": "bulk"}, False),
+        ({}, BY_ROUTE, False),
     ],
     ids=str,
 )
 def test_a_call_gives_way_only_to_a_later_burst_that_is_as_sure_to_run(app, sandbox, sender, earlier, later, gives_way):
     def route(name, args, kwargs, options, **_):
-        return {"priority": 1} if options.get("route_name") == "bulk" else None
+        return {"priority": 1} if later is BY_ROUTE and list(args) == [3] else None
 
     def send_with(options):
         if sender == "plain":
