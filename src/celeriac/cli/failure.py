@@ -23,6 +23,7 @@ from celeriac._core.model.errors import (
     MissingDependency,
     NotRegistered,
     OperationalError,
+    SchemaMissing,
     SchemaTooNew,
     UnknownOption,
 )
@@ -80,6 +81,7 @@ NO_REMOTE_CONTROL_HINT = "Give the workers and this command the same state_backe
 _EITHER_URL = "Correct that server's URL: broker_url (-b) or result_backend (--result-backend)."
 _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
     (SchemaTooNew, EXIT_UNAVAILABLE, "Install the release that the other processes use."),
+    (SchemaMissing, EXIT_CONFIG, ""),  # the message has the remedy
     (AccessDenied, EXIT_CONFIG, "Grant that right. On RabbitMQ, Kafka and SQS, `celeriac -A APP schema` lists all."),
     (LoginRefused, EXIT_CONFIG, _EITHER_URL),
     (DiskFull, EXIT_UNAVAILABLE, "Deleting tasks needs room too. Free or add 50 MB, but keep the -wal file."),

@@ -6,7 +6,7 @@ what older releases can ignore leaves the second number as it is.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from celeriac._core.model.errors import SchemaMissing, SchemaTooNew
 from celeriac.adapters.base.errors import StoreMisconfigured
@@ -16,6 +16,10 @@ ALEMBIC_ADVICE = "if you use Alembic, add celeriac.contrib.alembic.include_name 
 
 class TableMissing(StoreMisconfigured, SchemaMissing):
     """A statement names a table that does not exist."""
+
+
+class ColumnMissing(StoreMisconfigured, SchemaMissing):
+    """A table lacks a column that its version should have."""
 
 
 class StoreTooNew(StoreMisconfigured, SchemaTooNew):
@@ -33,4 +37,15 @@ def check_usable(what: str, version: int, oldest: int | None, known: int) -> Non
         raise StoreTooNew(
             f"a newer release has upgraded {what} to schema version {version} and this release knows {known} at most; "
             "upgrade this installation"
+        )
+
+
+def require_columns(table: str, expected: Iterable[str], found: Iterable[str]) -> None:
+    """Raise ColumnMissing unless a table whose version needs no upgrade has all of the `expected` columns."""
+    missing = sorted(set(expected).difference(found))
+    if missing:
+        raise ColumnMissing(
+            f"the table {table} has no column {', '.join(missing)}, and no upgrade adds it. If a development version "
+            "has made the table, let that version finish its tasks, and then start without Celeriac's tables. If it "
+            "was changed by hand, undo that"
         )

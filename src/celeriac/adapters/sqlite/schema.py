@@ -29,7 +29,7 @@ from functools import cache
 from typing import NamedTuple
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
-from celeriac.adapters.base.versions import check_usable, oldest_version
+from celeriac.adapters.base.versions import check_usable, oldest_version, require_columns
 
 _SCHEMA = """
 create table meta(name text primary key, value) without rowid;
@@ -221,3 +221,18 @@ def migrate(conn: sqlite3.Connection, migrations: Sequence[SqliteMigration] = MI
         migration.apply(conn)
     numbers = (len(migrations), oldest_version([migration.is_compatible for migration in migrations]))
     conn.execute("insert or replace into meta(name, value) values('schema', ?), ('schema_oldest', ?)", numbers)
+
+
+def check_columns(conn: sqlite3.Connection) -> None:
+    """Raise ColumnMissing if a table of a migrated file lacks a column that it has in a new one."""
+    with closing(sqlite3.connect(":memory:")) as new:
+        migrate(new)
+        expected = {table: _column_names(new, table) for table in sorted(table_names())}
+
+    for table, columns in expected.items():
+        if found := _column_names(conn, table):  # a missing table is reported by the statements that use it
+            require_columns(table, columns, found)
+
+
+def _column_names(conn: sqlite3.Connection, table: str) -> list[str]:
+    return [name for (name,) in conn.execute("select name from pragma_table_info(?)", (table,))]

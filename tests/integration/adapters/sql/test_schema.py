@@ -1,6 +1,7 @@
 """Creating and upgrading tables, users who may not create any, and releases that share them during a deploy."""
 
 import re
+import sqlite3
 from contextlib import closing, nullcontext
 
 import pytest
@@ -19,7 +20,7 @@ from celeriac.adapters.sqlite.schema import MIGRATIONS, SqliteMigration
 from celeriac.cli.program import run
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, BrokerUnavailable, ImproperlyConfigured
 from support.databases import clean_url, variants, working
-from support.processes import start_python
+from support.processes import run_python, start_python
 from support.servers.sql import sql
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
@@ -376,3 +377,39 @@ def test_an_existing_result_table_keeps_its_compression(postgres_server, opened)
     sql(url, "ALTER TABLE celery_taskmeta ALTER result SET COMPRESSION default; DROP SCHEMA celeriac CASCADE")
     opened(url).migrate_schema(may_upgrade=True, is_dry_run=False)
     assert sql(url, compression, name="celery_taskmeta") == [("",)]
+
+
+@pytest.mark.parametrize("action", ["create", "upgrade", "sql"])
+def test_the_command_names_a_missing_column(url, make_app, capsys, action):
+    assert command(make_app(url), "create") == 0
+    sql(url, "ALTER TABLE celeriac_message DROP COLUMN runs_for")
+    capsys.readouterr()
+
+    assert command(make_app(url), action) == 78
+    printed = capsys.readouterr()
+    assert "the table celeriac_message has no column runs_for" in printed.err
+    assert "up to date" not in printed.out
+    assert "URL" not in printed.err
+
+
+@pytest.mark.parametrize("role", ["broker", "backend", "state_backend"])
+@pytest.mark.parametrize("kind", ["sqlite", "postgres"])
+def test_a_starting_worker_names_a_missing_column(request, make_app, tmp_path, kind, role):
+    url = clean_url(request, kind, tmp_path)
+    make_app(url).send_task("add")
+    if kind == "sqlite":
+        table = "task_history"
+        with closing(sqlite3.connect(url.removeprefix("sqlite:///"))) as conn:
+            conn.execute("ALTER TABLE task_history RENAME COLUMN value TO other")
+        column = "value"
+    else:
+        table = "celeriac_task_history"
+        sql(url, "ALTER TABLE celeriac_task_history DROP COLUMN data")
+        column = "data"
+
+    store = f"db+{url}" if kind == "postgres" and role != "broker" else url
+    settings = {"broker": f"sqlite:///{tmp_path}/other.db", role: store}
+    (tmp_path / "jobs.py").write_text(f"from celeriac import Celeriac\napp = Celeriac('jobs', **{settings!r})\n")
+    done = run_python(["-m", "celeriac", "-A", "jobs", "worker", "-c", "1"], cwd=tmp_path)
+    assert done.returncode != 0
+    assert f"the table {table} has no column {column}" in done.stdout + done.stderr
