@@ -1,1 +1,1 @@
-"""Stores of released versions."""
+"""Recorded stores of this and of released versions."""

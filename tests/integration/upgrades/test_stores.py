@@ -1,12 +1,18 @@
-"""Stores with work in flight. This version must finish its own, and those that each released version left in a folder here.
+"""Stores with work in flight. This version must finish its own, and those that each version has left in a folder here.
 
-Add each new kind of work to ``stored_shop.py``. For a release, set the version and run
-``CELERIAC_WRITE_STORES=1 pytest -m "proof or not proof" tests/integration/upgrades -k leaves``. That writes the
-version's folder, with a copy of the app.
+Add each new kind of work to ``stored_shop.py``. This command writes the folder of the current version, with its stores,
+the shape of its tables and a copy of the app::
+
+    CELERIAC_WRITE_STORES=1 pytest -m "proof or not proof" tests/integration/upgrades -k leaves
+
+A development version may be recorded again whenever its formats change. A release is recorded once: set the version,
+delete the folder of the development version, and run the command. Then do the same for the next development version,
+but keep the release's folder.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -20,7 +26,7 @@ import redis
 
 from celeriac import __version__
 from celeriac._core.model.stores.state_keys import KEY_FAMILIES
-from integration.upgrades import dumps
+from integration.upgrades import dumps, shapes
 from support.databases import clean_url
 from support.paths import SOURCE
 from support.processes import run_python
@@ -32,6 +38,7 @@ pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
 APP = HERE / "stored_shop.py"
+TABLES = "tables.json"
 VERSIONS = sorted(app.parent.name for app in HERE.glob(f"*/{APP.name}"))
 STORES = {
     "sqlite": ("sqlite.sql", dumps.dump_sqlite, dumps.load_sqlite),
@@ -73,14 +80,35 @@ def finish(app: Path, folder: Path, url: str) -> None:
             assert bookings == sorted(bookings)
 
 
-@pytest.mark.skipif(".dev" in __version__, reason="only a released version records its stores")
+def record(name: str, text: str) -> None:
+    """Write a store to the folder of this version, together with the app and the shape of the tables."""
+    folder = HERE / __version__
+    is_released = ".dev" not in __version__ and (folder / name).exists()
+    assert not is_released, f"{__version__} is recorded already; set the next development version"
+
+    folder.mkdir(exist_ok=True)
+    shutil.copy(APP, folder)
+    (folder / TABLES).write_text(json.dumps(shapes.of_components(), indent=1) + "\n")
+    (folder / name).write_text(text)
+
+
 def test_this_version_has_its_stores():
     assert __version__ in VERSIONS
 
 
+@pytest.mark.parametrize("version", VERSIONS)
+def test_tables_change_only_together_with_their_schema_version(version):
+    """If this fails for a release, add an `Upgrade` or a `SqliteMigration`. A development version may be recorded again."""
+    current = shapes.of_components()
+    for name, recorded in json.loads((HERE / version / TABLES).read_text()).items():
+        assert current[name]["version"] >= recorded["version"]
+        if current[name]["version"] == recorded["version"]:
+            assert current[name]["shape"] == recorded["shape"], f"the {name} tables have changed since {version}"
+
+
 @pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize("version", VERSIONS)
-def test_the_work_in_a_store_of_a_released_version_is_finished(version, store, request, tmp_path):
+def test_the_work_in_a_store_of_a_recorded_version_is_finished(version, store, request, tmp_path):
     name, _, load = STORES[store]
     url = clean_store(request, store, tmp_path)
     load(url, (HERE / version / name).read_text())
@@ -108,6 +136,4 @@ def test_this_version_leaves_work_of_every_kind_in_a_store_and_finishes_it_from_
     time.sleep(1)  # until the call named "expired" has expired
     finish(APP, tmp_path, url)
     if "CELERIAC_WRITE_STORES" in os.environ:
-        (HERE / __version__).mkdir(exist_ok=True)
-        shutil.copy(APP, HERE / __version__)
-        (HERE / __version__ / name).write_text(text)
+        record(name, text)
