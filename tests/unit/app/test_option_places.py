@@ -10,7 +10,7 @@ import pytest
 from celeriac import Celeriac, Limit, Task
 from celeriac._core.limits.lanes import LANE_HEADER
 from celeriac._core.model.calls.options import OPTIONS, TASK_OPTIONS
-from celeriac._core.model.runs.context import get_current_run
+from celeriac._core.model.runs.context import get_worker_run
 from celeriac.app.review import review_app
 from celeriac.cli.commands.doctor.option_checks import check_attributes
 from celeriac.testing import Sandbox
@@ -136,7 +136,7 @@ def test_every_way_of_calling_gives_the_message_that_delay_gives(name):
 
     def record(self, tenant, _unused=None):
         # An item of a map is called as a function, and the message is then that of the map.
-        fields = self.request.fields or get_current_run().context.fields
+        fields = get_worker_run().context.fields
         lane = fields.headers.get(LANE_HEADER, "").rpartition(":")[0]  # without the digest of the value
         route = fields.queue, fields.priority, lane, fields.properties.get("delivery_mode")
         times = fields.time_limit_s, fields.soft_time_limit_s, fields.expires is None
