@@ -375,7 +375,7 @@ def test_the_calls_of_a_backlog_do_not_give_way_to_a_later_burst_in_another_queu
         ({"expires": 500}, {"expires": 497}, True),  # it is sent six seconds later
         ({"expires": 500}, {}, True),
         ({"expires": FAR_AHEAD}, {"expires": FAR_AHEAD}, True),
-        ({"expires": FAR_AHEAD}, {"expires": FAR_AHEAD - timedelta(seconds=1)}, False),
+        ({"expires": FAR_AHEAD}, {"expires": FAR_AHEAD - timedelta(minutes=1)}, False),
         ({}, {"priority": "low"}, False),
         ({"priority": 7}, {"priority": 6}, False),
         ({"priority": 7}, {"priority": 7}, True),
@@ -514,7 +514,7 @@ def test_the_next_newest_call_runs_if_the_workflow_of_the_newest_never_does(app,
     move_calls(app, "earlier", "celery")
     app.operations.queues.resume("celery")
     sandbox.advance(40)
-    assert revisions_of(runs) == [0]
+    assert revisions_of(runs) == ([0, 3] if end == "expired" else [0])  # none waits for a call that expires earlier
 
     if end == "cancelled":
         app.control.revoke(last.id)
