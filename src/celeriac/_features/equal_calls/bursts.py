@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+import math
+from datetime import datetime
+
 import msgspec
 
 from celeriac._core.model.calls.policy import Debounce
 from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.wire.headers import aware
 from celeriac._features.equal_calls import rules
 from celeriac._features.equal_calls.rules import Burst, ComparedCall, KeyHistory, Successor
+
+
+def expiry_of(expires: datetime | None) -> float:
+    """Return the `ComparedCall.expires_at` of a call."""
+    return math.inf if expires is None else aware(expires).timestamp()
 
 
 def join_burst(
