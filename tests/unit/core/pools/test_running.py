@@ -157,7 +157,7 @@ def test_only_functions_in_prefork_inherit_the_variables_of_another_run(host, mo
 
 def test_the_failure_of_a_run_elsewhere_is_finalized_without_a_body(host, mode):
     hosting = host(mode)
-    seq = hosting.job("note", final_state=("FAILURE", "WorkerLostError", ("signal 9",), (), False, None))
+    seq = hosting.job("note", final_state=("FAILURE", "WorkerLostError", ("signal 9",), (), False, None, None))
     (error,) = hosting.ended(seq)
     assert isinstance(error, WorkerLostError)
     assert board[seq] == 0
