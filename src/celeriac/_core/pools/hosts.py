@@ -179,7 +179,7 @@ def pack_failure(job: JobFrame, error: Exception, retiring: bool, perform: Perfo
     failure is recorded. If that outcome cannot be packed either, the message becomes a dead letter without a result.
     """
     reason = f"its outcome cannot be sent to the node: {error}"
-    failed = perform(replace(job, final_state=("FAILURE", "EncodeError", (reason,), (), False, None)))
+    failed = perform(replace(job, final_state=("FAILURE", "EncodeError", (reason,), (), False, None, None)))
 
     try:
         return pack(
