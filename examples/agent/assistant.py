@@ -54,8 +54,8 @@ def look_up(order: int) -> str:
 @agent.tool_plain(requires_approval=True)
 def refund(order: int) -> str:
     """Pay an order's price back."""
-    key = durable.key()  # the same if a kill makes this call run again
-    Path(f"refund-{order}-{key}.txt").touch()  # stands for a payment with an idempotency key
+    key = f"refund-{order}"  # the same after a kill, and if the model asks again
+    Path(f"{key}-paid.txt").touch()  # stands for a payment with an idempotency key
     emit({"note": f"Refunded order {order}"})
     return f"I have refunded order {order}."
 

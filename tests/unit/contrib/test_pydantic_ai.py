@@ -134,6 +134,15 @@ def test_prompts_that_have_changed_places_need_labels(app, echo, prompts, run_al
     assert len(prompts) == 2
 
 
+def test_prompts_that_have_changed_places_under_one_label_stop_the_task(app, echo):
+    orders = iter([["ann", "bob"], ["bob", "ann"]])
+
+    def body():
+        return in_sequence(*(asking(echo, ticket, metadata={"celeriac_label": "acme"}) for ticket in next(orders)))
+
+    assert isinstance(outcome_of(app, body), durable.JournalMismatch)
+
+
 @IN_EACH_WAY
 def test_runs_with_labels_may_come_in_any_order(app, echo, prompts, run_all):
     orders = iter([["ann", "bob#2", "c\n" * 200], ["c\n" * 200, "bob#2", "ann"]])
