@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import compileall
+import os
 import statistics
 import sys
 import tempfile
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench import ROOT
+from bench.machine import describe_machine
 from bench.ordinary.measure import System, extract
 from bench.peers import peers_python
 from bench.processes import cpu_s, pss_mb
@@ -33,6 +35,12 @@ _QUIET_SHARE = 0.2
 """A server that uses less than this share of a core has stored what was sent."""
 _QUIET_WAITS_MAX = 100
 _BASELINES = {"solo": "baseline solo", "prefork": "baseline prefork", "single process": "baseline single process"}
+_COMPARISONS = (
+    ("defaults", "Celery"),
+    ("single process", "Celery"),
+    ("single process", "bare loop"),
+    *_BASELINES.items(),
+)
 
 
 class Setup(NamedTuple):
@@ -131,18 +139,22 @@ def measure(system: System, tasks: int) -> Costs:
 
 
 def report(costs: dict[str, Costs], memory_mb: dict[str, float]) -> None:
-    """Print the figures, and the gains over the baseline."""
+    """Print the figures of all systems as a table."""
     print("| | Send, CPU µs | In batches | Run, CPU µs | Run, µs | Round trip, µs | MB | Million runs a minute |")
     print("|---" + "|---:" * 7 + "|")
     for name, cost in costs.items():
         cells = " | ".join(f"{value:,.1f}" for value in (*cost, memory_mb[name]))
         print(f"| {name} | {cells} | {60 / cost.run_clock:.2f} |")
-    for name, baseline in _BASELINES.items():
-        if name in costs and baseline in costs:
-            gain = Costs(*(old / new for old, new in zip(costs[baseline], costs[name], strict=True)))
+
+
+def report_ratios(costs: dict[str, Costs], memory_mb: dict[str, float]) -> None:
+    """Print how Celeriac compares with the other systems, which depends less on the machine than the figures do."""
+    for name, other in _COMPARISONS:
+        if name in costs and other in costs:
+            gain = Costs(*(theirs / ours for theirs, ours in zip(costs[other], costs[name], strict=True)))
             print(
-                f"{name} beside {baseline}: runs {gain.run_clock:.2f} times as fast ({gain.run_cpu:.2f} by CPU time), "
-                f"round trips {gain.trip_clock:.2f} times; {memory_mb[name] / memory_mb[baseline]:.2f} of the memory"
+                f"{name} beside {other}: runs {gain.run_clock:.2f} times as fast ({gain.run_cpu:.2f} by CPU time), "
+                f"round trips {gain.trip_clock:.2f} times; {memory_mb[name] / memory_mb[other]:.2f} of the memory"
             )
 
 
@@ -162,6 +174,8 @@ def report_waiting_bytes(folder: Path, tasks: int) -> None:
 def main() -> None:
     """Run the benchmark."""
     options = parse()
+    print(f"{options.broker} on {describe_machine()}. The load average is {os.getloadavg()[0]:.1f}.", flush=True)
+
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="celeriac-bench-")))
         systems = start_systems(options, stack, folder)
@@ -172,6 +186,7 @@ def main() -> None:
                 rounds[name].append(measure(system, options.tasks))
         medians = {name: Costs(*map(statistics.median, zip(*costs, strict=True))) for name, costs in rounds.items()}
         report(medians, memory_mb)
+        report_ratios(medians, memory_mb)
         if options.broker == "redis":
             report_waiting_bytes(folder, options.tasks)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import platform
 import statistics
 import sys
 import tempfile
@@ -14,6 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from bench import ROOT
+from bench.machine import describe_machine
 from bench.ordinary import report
 from bench.ordinary.measure import PEERS, Cost, System, demo_ratio, extract
 from bench.peers import peer_versions, peers_python
@@ -91,7 +91,7 @@ def take(options: argparse.Namespace, trees: dict[str, Path], store: str, folder
 def main() -> None:
     """Run the benchmark."""
     options, load = parse(), os.getloadavg()[0]
-    machine = f"{os.cpu_count()} cores ({platform.machine()}), Python {platform.python_version()}"
+    machine = describe_machine()
 
     def show(section: str, text: str) -> None:
         noted = f"{text}\n\nMedians on {machine}. The load average before the run was {load:.1f}."

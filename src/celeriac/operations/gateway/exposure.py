@@ -84,10 +84,7 @@ class Exposure:
     def _recall(self, task_id: str) -> str | None:
         try:
             (task,) = self._app._celeriac.state_store.open("the gateway").get_many([_KEY + task_id])
-        except (
-            NoStateStore,
-            RightMissing,
-            AccessDenied,
-        ):  # the state store is optional, and so is the right to read this key
+        except (NoStateStore, RightMissing, AccessDenied):
+            # The state store is optional, and so is the right to read this key.
             return None
         return None if task is None else task.decode(errors="replace")
