@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from celeriac import Celeriac
-from celeriac._core.engine.effects import BucketRequest, ReleasePermits, RequestPermits
+from celeriac._core.engine.effects import BucketRequest, PermitRequest, ReleasePermits
 from celeriac._core.limits.definitions import NO_KEY
 from celeriac._core.model.calls.policy import SharedLimit
 from celeriac.adapters.memory.backend import MemoryBackend
@@ -36,8 +36,13 @@ def nodes(clock):
     discard_memory_store("permits")
 
 
+def request_for(count, *limits, line="line"):
+    return PermitRequest(line, count, tuple(BucketRequest(limit, NO_KEY) for limit in limits))
+
+
 def starts(node, count, *limits):
-    return node.request(RequestPermits("line", count, tuple(BucketRequest(limit, NO_KEY) for limit in limits))).starts
+    (answer,) = node.request([request_for(count, *limits)])
+    return answer.starts
 
 
 def granted(node, count):

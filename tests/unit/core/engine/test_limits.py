@@ -10,6 +10,7 @@ import pytest
 from celeriac._core.engine.effects import (
     BucketRequest,
     ExitNode,
+    PermitRequest,
     RecallJobs,
     ReleasePermits,
     RequestPermits,
@@ -64,6 +65,10 @@ def make(driver):
 
 def granted(limit, start_at):
     return PermitsAnswered(f"{limit.name}:", (BucketAnswer(f"{limit.name}:", limit),), (start_at,))
+
+
+def requests_of(node):
+    return [request for effect in node.of(RequestPermits) for request in effect.requests]
 
 
 class Queue:
@@ -221,7 +226,7 @@ def test_held_jobs_are_handed_back_at_shutdown(make):
 def test_a_global_limit_starts_a_job_at_its_reserved_time(make):
     node = make()
     assert not node.deliver("global")
-    assert node.of(RequestPermits) == [RequestPermits("global:", 1, (BucketRequest(GLOBAL, NO_KEY),), queue="q")]
+    assert requests_of(node) == [PermitRequest("global:", 1, (BucketRequest(GLOBAL, NO_KEY),), queue="q")]
     node.handle_events(granted(GLOBAL, node.now().wall + 0.4))
     assert node.deliver("late")  # the slot is not kept meanwhile
     node.finished(node.jobs()[0])
@@ -283,7 +288,7 @@ def test_a_distant_state_store_does_not_pass_for_a_slow_rate(make):
         node.finished(*node.jobs())
     node.deliver(*["fast"] * 100)
     assert not node.items()
-    assert [request.count for request in node.of(RequestPermits)] == [100]
+    assert [request.count for request in requests_of(node)] == [100]
 
 
 def test_a_node_requests_the_tokens_until_the_next_answer_of_a_distant_state_store(make):
@@ -293,7 +298,7 @@ def test_a_node_requests_the_tokens_until_the_next_answer_of_a_distant_state_sto
     node.handle_events(granted(GLOBAL, node.now().wall))
     node.finished(*node.jobs())
     node.deliver(*["global"] * 3)
-    assert [request.count for request in node.of(RequestPermits)] == [2]
+    assert [request.count for request in requests_of(node)] == [2]
 
 
 def test_a_refused_permit_is_requested_again(make):
@@ -372,7 +377,7 @@ def test_no_reserve_is_requested_while_a_job_needs_an_idle_slot(tenants, acks_la
     tenants.state.override_policy("roomy", TaskPolicy("roomy", acks_late=acks_late, limits=limits))
     tenants.finished(*tenants.deliver("2/s"))
     tenants.deliver(*["roomy"] * 5, *["2/s"] * paced)
-    assert [(request.count, request.reserve) for request in tenants.of(RequestPermits)] == [(1, reserve)]
+    assert [(request.count, request.reserve) for request in requests_of(tenants)] == [(1, reserve)]
 
 
 def test_a_pause_hands_back_the_prefetched_and_the_held_jobs(tenants):

@@ -67,7 +67,8 @@ def test_the_permits_of_jobs_that_were_revoked_during_the_request_are_released(d
     register(engine, LIMITED)
     engine.up(slots=10)
     engine.deliver(*[LIMITED.name] * 3)
-    (request,) = engine.of(RequestPermits)
+    (effect,) = engine.of(RequestPermits)
+    (request,) = effect.requests
     ids = ("id1", "id2", "id3")
     engine.handle_events(TasksCancelled(ids[:revoked_count]))
     starts = (engine.now().wall,) * request.count
@@ -83,6 +84,7 @@ def test_a_permit_goes_to_no_job_under_another_limit(driver):
     engine.up(slots=10)
     engine.deliver("other")
     engine.deliver(LIMITED.name)
-    (request,) = engine.of(RequestPermits)
+    (effect,) = engine.of(RequestPermits)
+    (request,) = effect.requests
     engine.handle_events(PermitsAnswered(request.limiter, (BucketAnswer("provider:", LIMIT),), (engine.now().wall,)))
     assert [job.head.task for job in engine.jobs()] == [LIMITED.name]
