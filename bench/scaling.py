@@ -5,7 +5,9 @@ server together. Each waiting tenant has one call whose permit is an hour away.
 
 - tenants: an idle second, and other people's tasks, beside the waiting tenants on a store with lanes.
 - returns: the same on RabbitMQ, where a waiting call returns to a worker now and then. Its limits are in Redis.
-- limited: a backlog of one call for each tenant, of which none reaches its limit.
+- restart: a new worker finds the waiting tenants, and behind them 20 calls of other tenants that may start.
+- limited: a backlog of one call for each tenant, of which none reaches its limit, on 32 threads.
+- narrow: the same on two children.
 - outage: a backlog that succeeds, one that fails, and one that is retried later.
 
 The rows named "guard" have no waiting work, and are to stay as they are.
@@ -30,6 +32,8 @@ from bench.ordinary.measure import System, extract
 from bench.rabbit_server import RabbitServer, rabbit_server
 
 _WORKER = "-m celeriac -A bench.ordinary.on_scaling worker -c 2 -l critical"
+_WIDE_WORKER = "-m celeriac -A bench.ordinary.on_scaling worker -P threads -c 32 -l critical"
+_OPEN_TENANTS = 20
 _ARRIVALS = 60
 _ARRIVALS_PER_S = 5
 _SERIAL = 200
@@ -80,6 +84,33 @@ def waiting_tenants(system: System, counts: Sequence[int], *, settle_s: float, i
         yield from rows(f"{subject}, a task of a backlog under max_concurrency=1", serial)
 
 
+def restarts(system: System, counts: Sequence[int]) -> Rows:
+    """Yield the costs of a new worker's getting past each of these numbers of waiting tenants, without its start."""
+    waiting = 0
+    open_key = max(counts)
+    for count in counts:
+        call_costs(system, "tenants", count - waiting, waiting, runs=count - waiting)
+        waiting = count
+        wait_until_returned(system)
+
+        system.replace_workers([f"{_WORKER} -Q spare"])
+        system.call("spare_trip", 1)
+        system.call("ping", 1)
+        system.note_processes()
+        system.call("hourly", 1, _OPEN_TENANTS, open_key)
+        open_key += _OPEN_TENANTS
+
+        goal = system.counter.total() + _OPEN_TENANTS
+        meter = Meter(system)
+        system.call("consume", 1)
+        system.wait_for(goal)
+        wait_until_returned(system)
+        yield from rows(f"a restart while {count:,} tenants wait", meter.per_unit(1))
+
+        yield from rows(f"guard: an idle second after the restart with {count:,}", idle_second(system, _IDLE_S))
+        finish(system, goal)  # no waiting call has run
+
+
 def backlog(system: System, call: str, count: int, first_key: int) -> Costs:
     """Return the costs to run a task of a backlog, which is sent while the worker is paused."""
     goal = system.counter.total() + count
@@ -92,10 +123,10 @@ def backlog(system: System, call: str, count: int, first_key: int) -> Costs:
 
 
 def backlogs(subjects: dict[str, str], system: System, _counts: Sequence[int]) -> Rows:
-    """Yield the costs of a backlog of each call in `subjects`."""
+    """Yield the costs of a task in a backlog of each call in `subjects`."""
     for call, subject in subjects.items():
         backlog(system, call, _BACKLOG_WARM_UP, first_key=0)
-        yield from rows(f"guard: a backlog {subject}", backlog(system, call, _BACKLOG, first_key=_BACKLOG_WARM_UP))
+        yield from rows(subject, backlog(system, call, _BACKLOG, first_key=_BACKLOG_WARM_UP))
 
 
 class Group(NamedTuple):
@@ -103,9 +134,19 @@ class Group(NamedTuple):
 
     rows: Callable[[System, Sequence[int]], Rows]
     stores: tuple[str, ...]
+    worker: str = _WORKER
 
 
-_OUTAGE = {"succeeds": "that succeeds", "fails": "that fails", "retries": "that is retried later"}
+_LIMITED = {
+    "fair": "guard: a backlog under fair_by",
+    "metered": "a backlog under a rate for each tenant",
+    "capped": "a backlog under max_concurrency for each tenant",
+}
+_OUTAGE = {
+    "succeeds": "guard: a backlog that succeeds",
+    "fails": "guard: a backlog that fails",
+    "retries": "guard: a backlog that is retried later",
+}
 GROUPS = {
     "tenants": Group(
         partial(waiting_tenants, settle_s=3, idle_s=_IDLE_S), stores=("postgres", "redis", "sqlite", "mariadb")
@@ -113,7 +154,9 @@ GROUPS = {
     "returns": Group(
         partial(waiting_tenants, settle_s=_RETURNS_SETTLE_S, idle_s=_RETURNS_IDLE_S), stores=("rabbitmq",)
     ),
-    "limited": Group(partial(backlogs, {"metered": "of one limited task for each tenant"}), ("redis", "postgres")),
+    "restart": Group(restarts, stores=("redis", "postgres")),
+    "limited": Group(partial(backlogs, _LIMITED), stores=("redis", "postgres"), worker=_WIDE_WORKER),
+    "narrow": Group(partial(backlogs, _LIMITED), stores=("redis", "postgres")),
     "outage": Group(partial(backlogs, _OUTAGE), stores=("redis", "postgres")),
 }
 
@@ -123,7 +166,7 @@ def measure(group: Group, store: str, counts: Sequence[int], source: Path) -> di
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="celeriac-bench-")))
         server: str | RabbitServer = stack.enter_context(rabbit_server(folder)) if store == "rabbitmq" else store
-        system = System(stack, folder / "scaling", "scaling", sys.executable, source, server, [_WORKER])
+        system = System(stack, folder / "scaling", "scaling", sys.executable, source, server, [group.worker])
         system.warm_up(())
         return dict(group.rows(system, counts))
 

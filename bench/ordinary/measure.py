@@ -175,6 +175,13 @@ class System:
         """Return the processes of all workers."""
         return [pid for worker in self._workers for pid in tree(worker.pid)]
 
+    def replace_workers(self, workers: Sequence[str]) -> None:
+        """Shut the workers down, and start these commands instead. Call `note_processes` once they are ready."""
+        for worker in self._workers:
+            worker.terminate()
+            worker.wait(_WAIT_S)
+        self._workers = [self._start(words) for words in workers]
+
     def warm_up(self, names: Sequence[str] = ("order", "empty")) -> None:
         """Wait until the workers run these workloads, each of which counts once."""
         for name in names:

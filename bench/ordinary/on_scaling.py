@@ -32,6 +32,8 @@ plain = app.task(name="plain")(count_run)
 hourly = app.task(name="hourly", limits=[Limit("tenant", rate="1/h", by="key")], ignore_result=True)(count_run)
 metered = app.task(name="metered", limits=[Limit("meter", rate="600/m", by="key")], ignore_result=True)(count_run)
 serial = app.task(name="serial", limits=[Limit("account", max_concurrency=1, by="key")], ignore_result=True)(count_run)
+capped = app.task(name="capped", limits=[Limit("cap", max_concurrency=2, by="key")], ignore_result=True)(count_run)
+fair = app.task(name="fair", fair_by="key", ignore_result=True)(count_run)
 fails = app.task(name="fails")(call_provider)
 retries = app.task(name="retries", autoretry_for=(ConnectionError,), default_retry_delay=3600)(call_provider)
 
@@ -55,11 +57,17 @@ def send_slowly(task: Task, count: int, per_s: int) -> None:
 
 CALLS = {
     "tenants": partial(send_each, hourly, times=2),  # the second call of each has to wait for an hour
+    "hourly": partial(send_each, hourly),
     "metered": partial(send_each, metered),
+    "capped": partial(send_each, capped),
+    "fair": partial(send_each, fair),
     "succeeds": partial(send_each, plain),
     "fails": partial(send_each, fails),
     "retries": partial(send_each, retries),
     "arrivals": partial(send_slowly, plain),
     "serial": lambda count: send_each(serial, 1, times=count),
+    "spare_trip": lambda: plain.apply_async(queue="spare").get(_WAIT_S),
+    "consume": lambda: app.control.add_consumer(app.conf.task_default_queue),
+    "ping": lambda: app.control.ping(timeout=_WAIT_S, limit=1),
     "trip": lambda: plain.delay().get(_WAIT_S),
 }

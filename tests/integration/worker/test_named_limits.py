@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import runpy
 import shutil
+from contextlib import closing
 from itertools import accumulate
 from types import SimpleNamespace
 
@@ -82,3 +83,33 @@ def test_limits_are_shared_explained_changed_and_outlast_a_kill(cluster, tmp_pat
         assert (customers["keys"][0]["key"], customers["keys"][0]["rate"]) == ("acme", "100/s")
     assert most_at_once(lines(runs)) <= 2
     eventually(lambda: operations.limits.use("provider").running == 0)
+
+
+@pytest.mark.clean_store
+@pytest.mark.parametrize("broker", ["redis", "rabbit"])
+def test_a_new_worker_needs_less_than_one_request_for_each_waiting_key(
+    broker, tmp_path, monkeypatch, request, redis_server, redis_url
+):
+    customer_count = 600
+    monkeypatch.setenv("CELERY_BROKER_URL", url_of(request, broker, tmp_path))
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", redis_url)
+    path = shutil.copy(APPS / "provider_jobs.py", tmp_path)
+    jobs = SimpleNamespace(**runpy.run_path(path, run_name="provider_jobs"))
+
+    def send(count):
+        with jobs.app.batch():
+            for customer in range(count):
+                jobs.invoice.delay(customer)
+
+    with closing(Site(tmp_path, "provider_jobs", client=jobs.app)) as site, redis_server.client() as outside:
+        send(customer_count)
+        first = site.start_worker("-c", "2")
+        eventually(lambda: len(site.lines("runs")) == customer_count)
+        assert first.stop() == 0
+
+        send(customer_count + 1)  # only the last customer has a token
+        outside.config_resetstat()
+        site.start_worker("-c", "2")
+        eventually(lambda: len(site.lines("runs")) > customer_count)
+        assert outside.info("stats")["total_reads_processed"] < customer_count
+        assert len(site.lines("runs")) == customer_count + 1

@@ -26,6 +26,11 @@ def summarize(until_file):
     note("-")
 
 
+@app.task(limits=[per_customer])
+def invoice(customer):
+    note("+")
+
+
 @app.task(limits=[provider, per_customer])
 async def translate(customer):
     note("+")

@@ -56,6 +56,36 @@ def test_nodes_share_the_permits_of_a_concurrency_limit(nodes):
     assert granted(nodes[2], 2) == 1
 
 
+def test_requests_that_are_made_together_share_the_permits_of_a_bucket(nodes):
+    answers = nodes[0].request([request_for(2, THREE, line=line) for line in "abc"])
+    assert [len(answer.starts) for answer in answers] == [2, 1, 0]
+
+
+def test_a_bucket_that_another_node_uses_after_the_common_read_is_not_exceeded(nodes):
+    answers = nodes[0].request([request_for(1, SharedLimit("first", concurrency_max=1)), request_for(3, THREE)])
+    assert len(next(answers).starts) == 1
+    assert granted(nodes[1], 2) == 2
+    assert len(next(answers).starts) == 1
+
+
+def test_a_probe_takes_nothing_and_says_when_a_closed_bucket_opens(nodes, clock):
+    hourly = SharedLimit("hourly", interval_s=3600.0)
+    (answer,) = nodes[0].request([request_for(0, hourly)])
+    assert (answer.starts, answer.buckets[0].has_refused) == ((), False)
+
+    assert starts(nodes[1], 1, hourly)
+    (answer,) = nodes[0].request([request_for(0, hourly)])
+    assert answer.buckets[0].has_refused
+    assert answer.buckets[0].retry_at == pytest.approx(clock.wall() + 3600, abs=0.1)
+
+
+def test_a_probe_does_not_count_the_permits_of_a_dead_node(nodes, clock):
+    assert granted(nodes[1], 3) == 3
+    clock.move_to(clock.monotonic() + LEASE_S + 1)
+    (answer,) = nodes[0].request([request_for(0, THREE)])
+    assert not answer.buckets[0].has_refused
+
+
 def test_the_permits_that_a_node_holds_count_in_its_next_request(nodes):
     node, other = nodes[:2]
     assert granted(node, 2) == 2

@@ -39,6 +39,7 @@ from celeriac._core.model.message import Ack, Requeue
 GLOBAL = SharedLimit("global", interval_s=0.5)
 TWO = SharedLimit("two", concurrency_max=2)
 FAST = SharedLimit("fast", interval_s=0.001)
+HOURLY = SharedLimit("hourly", interval_s=3600.0, by=(KeyArgument("user"),))
 LIMITED = (
     TaskPolicy("fast", limits=TaskLimits(shared=(FAST,), is_global=True)),
     TaskPolicy("2/s", limits=TaskLimits(0.5)),
@@ -308,6 +309,61 @@ def test_a_refused_permit_is_requested_again(make):
     assert not node.of(RequestPermits)
     node.tick(0.02)
     assert node.of(RequestPermits)
+
+
+@pytest.fixture
+def probing(make):
+    """A node with one slot and lanes, whose first key has proved to be closed for an hour. Each call has a new key."""
+    node = make()
+    node.state.override_policy("hourly", TaskPolicy("hourly", limits=TaskLimits(shared=(HOURLY,))))
+    node.state.limits.has_lanes = True
+    node.state.limits.keys_of = lambda message, _: {"user": key_of(message.id, b"")}
+    node.deliver("hourly")
+    assert [request.count for request in requests_of(node)] == [1]
+    answer_all(node, closed_s=3600.0)
+    return node
+
+
+def answer_all(node, closed_s):
+    """Answer the requests of the last pass without granting a permit."""
+    retry_at = node.now().wall + closed_s if closed_s else None
+    answers = []
+    for request in requests_of(node):
+        (bucket,) = node.state.limits.limiters[request.limiter].buckets
+        answers.append(PermitsAnswered(request.limiter, (BucketAnswer(bucket.id, HOURLY, bool(closed_s), retry_at),)))
+    node.handle_events(*answers)
+
+
+def test_claims_double_while_new_keys_are_closed_and_each_is_probed_in_one_effect(probing):
+    node = probing
+    for claim_size in (3, 7, 15, 31):
+        assert node.state.asked == claim_size
+        node.deliver(*["hourly"] * claim_size)
+        (effect,) = node.of(RequestPermits)
+        assert [request.count for request in effect.requests] == [0] * claim_size
+        assert not node.state.asked, "the next claim waits for the answers"
+        answer_all(node, closed_s=3600.0)
+        assert [item.verdict for item in node.items()] == [Requeue()] * claim_size
+
+
+def test_a_job_whose_key_proves_open_requests_a_permit_or_goes_back_for_lack_of_a_slot(probing):
+    node = probing
+    node.deliver(*["hourly"] * 3)
+    answer_all(node, closed_s=0.0)
+    (request,) = requests_of(node)
+    assert request.count == 1
+    node.handle_events(PermitsAnswered(request.limiter, (), (node.now().wall,)))
+    assert len(node.jobs()) == 1
+    node.tick(0.25)
+    assert [item.verdict for item in node.items()] == [Requeue()] * 2
+
+
+def test_a_probed_job_stays_while_a_slow_store_answers_its_request_for_a_permit(probing):
+    node = probing
+    node.deliver("hourly")
+    answer_all(node, closed_s=0.0)
+    node.tick(1.0)
+    assert not node.items()
 
 
 def test_limiters_of_keys_that_are_no_longer_used_are_forgotten(make):
