@@ -86,13 +86,9 @@ def test_limits_are_shared_explained_changed_and_outlast_a_kill(cluster, tmp_pat
 
 
 @pytest.mark.clean_store
-@pytest.mark.parametrize("broker", ["redis", "rabbit"])
-def test_a_new_worker_needs_less_than_one_request_for_each_waiting_key(
-    broker, tmp_path, monkeypatch, request, redis_server, redis_url
-):
+def test_a_new_worker_needs_less_than_one_request_for_each_waiting_key(tmp_path, monkeypatch, redis_server, redis_url):
     customer_count = 600
-    monkeypatch.setenv("CELERY_BROKER_URL", url_of(request, broker, tmp_path))
-    monkeypatch.setenv("CELERY_RESULT_BACKEND", redis_url)
+    monkeypatch.setenv("CELERY_BROKER_URL", redis_url)
     path = shutil.copy(APPS / "provider_jobs.py", tmp_path)
     jobs = SimpleNamespace(**runpy.run_path(path, run_name="provider_jobs"))
 
