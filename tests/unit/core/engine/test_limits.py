@@ -10,6 +10,7 @@ import pytest
 from celeriac._core.engine.effects import (
     BucketRequest,
     ExitNode,
+    PermitRequest,
     RecallJobs,
     ReleasePermits,
     RequestPermits,
@@ -38,6 +39,7 @@ from celeriac._core.model.message import Ack, Requeue
 GLOBAL = SharedLimit("global", interval_s=0.5)
 TWO = SharedLimit("two", concurrency_max=2)
 FAST = SharedLimit("fast", interval_s=0.001)
+HOURLY = SharedLimit("hourly", interval_s=3600.0, by=(KeyArgument("user"),))
 LIMITED = (
     TaskPolicy("fast", limits=TaskLimits(shared=(FAST,), is_global=True)),
     TaskPolicy("2/s", limits=TaskLimits(0.5)),
@@ -64,6 +66,10 @@ def make(driver):
 
 def granted(limit, start_at):
     return PermitsAnswered(f"{limit.name}:", (BucketAnswer(f"{limit.name}:", limit),), (start_at,))
+
+
+def requests_of(node):
+    return [request for effect in node.of(RequestPermits) for request in effect.requests]
 
 
 class Queue:
@@ -221,7 +227,7 @@ def test_held_jobs_are_handed_back_at_shutdown(make):
 def test_a_global_limit_starts_a_job_at_its_reserved_time(make):
     node = make()
     assert not node.deliver("global")
-    assert node.of(RequestPermits) == [RequestPermits("global:", 1, (BucketRequest(GLOBAL, NO_KEY),), queue="q")]
+    assert requests_of(node) == [PermitRequest("global:", 1, (BucketRequest(GLOBAL, NO_KEY),), queue="q")]
     node.handle_events(granted(GLOBAL, node.now().wall + 0.4))
     assert node.deliver("late")  # the slot is not kept meanwhile
     node.finished(node.jobs()[0])
@@ -283,7 +289,7 @@ def test_a_distant_state_store_does_not_pass_for_a_slow_rate(make):
         node.finished(*node.jobs())
     node.deliver(*["fast"] * 100)
     assert not node.items()
-    assert [request.count for request in node.of(RequestPermits)] == [100]
+    assert [request.count for request in requests_of(node)] == [100]
 
 
 def test_a_node_requests_the_tokens_until_the_next_answer_of_a_distant_state_store(make):
@@ -293,7 +299,7 @@ def test_a_node_requests_the_tokens_until_the_next_answer_of_a_distant_state_sto
     node.handle_events(granted(GLOBAL, node.now().wall))
     node.finished(*node.jobs())
     node.deliver(*["global"] * 3)
-    assert [request.count for request in node.of(RequestPermits)] == [2]
+    assert [request.count for request in requests_of(node)] == [2]
 
 
 def test_a_refused_permit_is_requested_again(make):
@@ -303,6 +309,61 @@ def test_a_refused_permit_is_requested_again(make):
     assert not node.of(RequestPermits)
     node.tick(0.02)
     assert node.of(RequestPermits)
+
+
+@pytest.fixture
+def probing(make):
+    """A node with one slot and lanes, whose first key has proved to be closed for an hour. Each call has a new key."""
+    node = make()
+    node.state.override_policy("hourly", TaskPolicy("hourly", limits=TaskLimits(shared=(HOURLY,))))
+    node.state.limits.has_lanes = True
+    node.state.limits.keys_of = lambda message, _: {"user": key_of(message.id, b"")}
+    node.deliver("hourly")
+    assert [request.count for request in requests_of(node)] == [1]
+    answer_all(node, closed_s=3600.0)
+    return node
+
+
+def answer_all(node, closed_s):
+    """Answer the requests of the last pass without granting a permit."""
+    retry_at = node.now().wall + closed_s if closed_s else None
+    answers = []
+    for request in requests_of(node):
+        (bucket,) = node.state.limits.limiters[request.limiter].buckets
+        answers.append(PermitsAnswered(request.limiter, (BucketAnswer(bucket.id, HOURLY, bool(closed_s), retry_at),)))
+    node.handle_events(*answers)
+
+
+def test_claims_double_while_new_keys_are_closed_and_each_is_probed_in_one_effect(probing):
+    node = probing
+    for claim_size in (3, 7, 15, 31):
+        assert node.state.asked == claim_size
+        node.deliver(*["hourly"] * claim_size)
+        (effect,) = node.of(RequestPermits)
+        assert [request.count for request in effect.requests] == [0] * claim_size
+        assert not node.state.asked, "the next claim waits for the answers"
+        answer_all(node, closed_s=3600.0)
+        assert [item.verdict for item in node.items()] == [Requeue()] * claim_size
+
+
+def test_a_job_whose_key_proves_open_requests_a_permit_or_goes_back_for_lack_of_a_slot(probing):
+    node = probing
+    node.deliver(*["hourly"] * 3)
+    answer_all(node, closed_s=0.0)
+    (request,) = requests_of(node)
+    assert request.count == 1
+    node.handle_events(PermitsAnswered(request.limiter, (), (node.now().wall,)))
+    assert len(node.jobs()) == 1
+    node.tick(0.25)
+    assert [item.verdict for item in node.items()] == [Requeue()] * 2
+
+
+def test_a_probed_job_stays_while_a_slow_store_answers_its_request_for_a_permit(probing):
+    node = probing
+    node.deliver("hourly")
+    answer_all(node, closed_s=0.0)
+    node.tick(1.0)
+    assert not node.items()
 
 
 def test_limiters_of_keys_that_are_no_longer_used_are_forgotten(make):
@@ -372,7 +433,7 @@ def test_no_reserve_is_requested_while_a_job_needs_an_idle_slot(tenants, acks_la
     tenants.state.override_policy("roomy", TaskPolicy("roomy", acks_late=acks_late, limits=limits))
     tenants.finished(*tenants.deliver("2/s"))
     tenants.deliver(*["roomy"] * 5, *["2/s"] * paced)
-    assert [(request.count, request.reserve) for request in tenants.of(RequestPermits)] == [(1, reserve)]
+    assert [(request.count, request.reserve) for request in requests_of(tenants)] == [(1, reserve)]
 
 
 def test_a_pause_hands_back_the_prefetched_and_the_held_jobs(tenants):
