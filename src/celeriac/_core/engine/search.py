@@ -123,8 +123,8 @@ def limit_request(
 
 
 def can_take_messages(state: EngineState) -> bool:
-    """Return whether a child is ready, or the default pool starts its children only when a message arrives."""
-    return state.default_pool.dormant or any(child.up for child in state.children.values())
+    """Return whether a child is ready, or the pool that should be ready first starts only when a message arrives."""
+    return state.first_pool.dormant or any(child.up for child in state.children.values())
 
 
 def _within_lane_search(state: EngineState, wanted_count: int) -> int:
