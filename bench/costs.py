@@ -178,6 +178,15 @@ def large_chord(system: System) -> Rows:
     yield f"member of a chord of {members:,}, sender's peak KB", growth_kb / members
 
 
+def coroutines(system: System) -> Rows:
+    system.call("trip", 200)
+    time.sleep(SETTLE_S)
+    pids = system.worker_pids()
+    subject = f"worker with -c {MANY_CHILDREN} whose app has only coroutines"
+    yield f"{subject}, MB", sum(map(anonymous_pss_mb, pids))
+    yield f"{subject}, processes", len(pids)
+
+
 class Scenario(NamedTuple):
     """Some rows, with the store and the worker that they need."""
 
@@ -185,6 +194,8 @@ class Scenario(NamedTuple):
     store: str
     children: int = 1
     queues: int = 1
+    app: str = "costs"
+    """The NAME of the module `bench.ordinary.on_NAME`."""
 
 
 SCENARIOS = {
@@ -197,16 +208,18 @@ SCENARIOS = {
     "limits": Scenario(limits, "redis", children=2),
     "unique": Scenario(unique, "redis", children=2),
     "chord": Scenario(large_chord, "redis"),
+    "memory": Scenario(coroutines, "redis", children=MANY_CHILDREN, app="coroutines"),
+    "sql-memory": Scenario(coroutines, "postgres", children=MANY_CHILDREN, app="coroutines"),
 }
 
 
 def measure(scenario: Scenario, source: Path) -> dict[str, float]:
     """Run a scenario on a tree, and return its figures by row."""
     queues = ["celery", *(f"q{number}" for number in range(1, scenario.queues))]
-    worker = f"-m celeriac -A bench.ordinary.on_costs worker -c {scenario.children} -Q {','.join(queues)}"
+    worker = f"-m celeriac -A bench.ordinary.on_{scenario.app} worker -c {scenario.children} -Q {','.join(queues)}"
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="celeriac-bench-")))
-        system = System(stack, folder / "costs", "costs", sys.executable, source, scenario.store, [worker])
+        system = System(stack, folder / "costs", scenario.app, sys.executable, source, scenario.store, [worker])
         system.warm_up(())
         return dict(scenario.rows(system))
 

@@ -13,7 +13,7 @@ from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.cli.commands.worker import ineffective_options
 from celeriac.exceptions import BackendMisconfigured, ImproperlyConfigured, NoEffectWarning
 from celeriac.worker.child.main import make_env
-from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of
+from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of, with_unused_pools_on_demand
 
 
 def make(**settings) -> Celeriac:
@@ -190,6 +190,31 @@ def test_pools_that_tasks_need_are_added_unless_pools_are_configured():
         assert with_pools_of(config, policies()) == config
     app.conf.worker_pool = "prefork"
     assert shape(with_pools_of(app._celeriac.worker_config(), policies())) == [("prefork", 3, 1)]
+
+
+@pytest.mark.parametrize(
+    ("chosen", "requested", "started"),
+    [
+        (None, [], ["prefork"]),
+        (None, [None], ["prefork"]),
+        (None, [None, "asyncio"], ["prefork"]),
+        (None, ["prefork", "asyncio"], ["prefork"]),
+        (None, ["gevent", "asyncio"], ["prefork"]),
+        (None, ["asyncio"], ["asyncio"]),
+        (None, ["threads"], ["threads"]),
+        (None, ["threads", "asyncio"], ["asyncio"]),
+        ("prefork", ["asyncio"], ["prefork"]),
+        ("prefork,asyncio", ["asyncio"], ["asyncio"]),
+        ("prefork,asyncio", [None], ["prefork"]),
+        ("prefork,asyncio", [None, "asyncio"], ["prefork", "asyncio"]),
+    ],
+    ids=str,
+)
+def test_only_pools_that_tasks_use_start_with_the_worker(chosen, requested, started):
+    policies = [TaskPolicy("celery.map"), *(TaskPolicy(f"in {pool}", pool=pool) for pool in requested)]
+    config = with_pools_of(make()._celeriac.worker_config(pool=chosen), policies)
+    pools = with_unused_pools_on_demand(config, policies).policy.pools
+    assert [pool.name for pool in pools if not pool.on_demand] == started
 
 
 def test_the_pool_of_a_task_is_its_option_or_asyncio_for_a_coroutine():

@@ -15,6 +15,7 @@ from celeriac._core.model.workflows.chords import UNLOCK_TASK
 BUILT_IN_PREFIXES = ("celery.", "celeriac.")
 """What the names of all built-in tasks begin with. Any other task is the user's."""
 ACCUMULATE_TASK = "celery.accumulate"
+CLEANUP_TASK = "celery.backend_cleanup"
 UNLISTED_TASKS = frozenset({NOTIFY_TASK, UNLOCK_TASK, ACCUMULATE_TASK})
 """The tasks that only pass results on. The user has not called them, so lists and graphs leave them out."""
 MAP_TASKS = frozenset({"celery.map", "celery.starmap"})
