@@ -45,14 +45,16 @@ def test_the_default_pool_starts_only_when_a_task_needs_it(site: Site, options: 
     assert worker.stop() == 0
 
 
-def test_workflows_and_the_cleanup_do_not_start_the_default_pool(site: Site) -> None:
+def test_a_map_starts_the_default_pool_but_workflows_and_the_cleanup_do_not(site: Site) -> None:
     worker = site.start_worker("-c", "2")
     echo = site.app.signature("coroutine_jobs.echo")
     assert site.send("call_echo", 1).get(WAIT_S) == 1
-    assert xstarmap(echo, [(1,), (2,)]).delay().get(WAIT_S) == [1, 2]
     assert chord([echo.clone((1,)), echo.clone((2,))], echo.clone()).delay().get(WAIT_S) == [1, 2]
     assert site.app.send_task("celery.backend_cleanup").get(WAIT_S) is None
     assert len(worker.children) == 1
+
+    assert xstarmap(echo, [(1,), (2,)]).delay().get(WAIT_S) == [1, 2]
+    eventually(lambda: len(worker.children) == 3)
 
 
 def test_a_crashing_coroutine_fails_without_the_default_pool(site: Site) -> None:
