@@ -223,6 +223,7 @@ def test_maybe_patch_concurrency_finds_the_pool_on_a_command_line(argv, expected
 
 _NOTE_PATCH = """
 import time
+from celeriac import shared_task
 from celeriac.signals import worker_process_init
 
 _PATCHED_BY = time.sleep.__module__.partition(".")[0]
@@ -230,6 +231,10 @@ _PATCHED_BY = time.sleep.__module__.partition(".")[0]
 @worker_process_init.connect
 def note_patch(**_):
     note("started", _PATCHED_BY)
+
+# A pool starts with the worker only if a task uses it.
+for _pool in ("prefork", "gevent", "eventlet"):
+    shared_task(name=f"in_{_pool}", pool=_pool)(lambda: None)
 """
 
 
