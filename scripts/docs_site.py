@@ -2,8 +2,7 @@
 
 The pages in docs/ are written to be read in the repository too. These hooks add what only the site needs:
 
-- The home page, which is README.md.
-- The navigation, from the headings and links of docs/index.md.
+- The navigation: a tab for each index that docs/index.md lists, with the headings and links of that index.
 - The references of settings and commands, from the code.
 - A page for each file or folder outside docs/ that a page links to, such as ARCHITECTURE.md or examples/deploy.
 - Call-outs from GitHub's alerts, each page's weight in the search, and labels for the cells of tables on a phone.
@@ -30,7 +29,7 @@ from celeriac.cli.program import program
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
-_RENAMED = {ROOT / "README.md": "index.md", DOCS / "index.md": "contents.md"}
+HOME = DOCS / "index.md"
 
 _CODE_OR_LINK = re.compile(r"^```.*?^```$|(?<=\]\()(?P<path>[^)#\s:]+)(?=[)#])", re.MULTILINE | re.DOTALL)
 _ENTRY = re.compile(r"^(?:-|\d+\.) \[(.+?)\]\((.+?)\)")
@@ -48,7 +47,7 @@ _SEARCH_BOOSTS = {
     "reference/setup/commands.md": 0.5,
     "reference/celery/features.md": 0.3,
     "reference": 1.0,
-    "index.md": 0.5,
+    "repository/README.md": 0.5,
 }
 """The weight of a page in the search, by the first prefix that its path has. Other pages are not indexed."""
 
@@ -57,8 +56,6 @@ _SEARCH_BOOSTS = {
 
 def site_path(source: Path) -> str:
     """Return where a file or folder of the repository is in the site, relative to its top."""
-    if source in _RENAMED:
-        return _RENAMED[source]
     is_inside = source.is_relative_to(DOCS)
     path = source.relative_to(DOCS) if is_inside else "repository" / source.relative_to(ROOT)
     if source.is_dir():
@@ -93,7 +90,8 @@ def _convert(source: Path) -> tuple[str, list[Path]]:
     text = _GENERATED.sub(lambda match: {"settings": settings_reference, "commands": cli_reference}[match[1]](), text)
     text = _ALERT.sub(lambda alert: f"!!! {alert[1].lower()}\n" + re.sub(r"(?m)^> ?", "    ", alert[2]), text)
     # GitHub renders Markdown inside an HTML table by itself. Python-Markdown needs an attribute on each element.
-    text = re.sub(r"<(table|tr|td)>", r'<\1 markdown="block">', text) if source in _RENAMED else text
+    if source in {HOME, ROOT / "README.md"}:
+        text = re.sub(r"<(table|tr|td)>", r'<\1 markdown="block">', text)
     # GitHub needs a bar in a table escaped even inside a code span. Python-Markdown would show the backslash.
     text = re.sub(r"(?m)^\|.*", lambda row: re.sub(r"`[^`]*`", lambda code: code[0].replace(r"\|", "|"), row[0]), text)
     return text, targets
@@ -114,19 +112,25 @@ def _title(path: Path) -> str:
 
 
 def navigation() -> list[dict[str, Any]]:
-    """Return MkDocs' ``nav`` from docs/index.md: tabs and sections for its headings, and a page for each list item."""
-    tabs: list[dict[str, Any]] = []
-    tab = entries = tabs
-    for line in (DOCS / "index.md").read_text(encoding="utf-8").splitlines():
+    """Return MkDocs' ``nav``: the home page, and a tab for each index that it lists."""
+    tabs: list[dict[str, Any]] = [{"Home": site_path(HOME)}]
+    for line in HOME.read_text(encoding="utf-8").splitlines():
+        if entry := _ENTRY.match(line):
+            tabs.append({entry[1]: _tab(DOCS / entry[2])})
+    return tabs
+
+
+def _tab(index: Path) -> list[dict[str, Any]]:
+    """Return the entries of a tab: its index, a section for each heading there, and a page for each list item."""
+    tab: list[dict[str, Any]] = [{_title(index): site_path(index)}]
+    entries = tab
+    for line in index.read_text(encoding="utf-8").splitlines():
         if line.startswith("## "):
-            tab = entries = []
-            tabs.append({line[3:]: tab})
-        elif line.startswith("### "):
             entries = []
-            tab.append({line[4:]: entries})
+            tab.append({line[3:]: entries})
         elif entry := _ENTRY.match(line):
-            entries.append({entry[1]: site_path((DOCS / entry[2]).resolve())})
-    return [{"Home": [{"Celeriac": "index.md"}, {"All pages": "contents.md"}]}, *tabs]
+            entries.append({entry[1]: site_path((index.parent / entry[2]).resolve())})
+    return tab
 
 
 # ---------------------------------------------------------------- references
@@ -189,18 +193,26 @@ def on_config(config: Any) -> None:
 
 
 def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
-    """Give the page its weight in the search, and the home page the whole width."""
-    boost = next((boost for prefix, boost in _SEARCH_BOOSTS.items() if page.file.src_uri.startswith(prefix)), None)
-    page.meta["search"] = {"exclude": True} if boost is None else {"boost": boost}
-    if page.file.src_uri == "index.md":
+    """Give the page its weight in the search, and the home page its title and the whole width."""
+    path = page.file.src_uri
+    boost = next((boost for prefix, boost in _SEARCH_BOOSTS.items() if path.startswith(prefix)), None)
+    # An index mentions every subject, and would be found before the page that covers it.
+    is_excluded = boost is None or path.endswith("/index.md")
+    page.meta["search"] = {"exclude": True} if is_excluded else {"boost": boost}
+
+    if path == site_path(HOME):
+        page.meta["title"] = _title(HOME)
         page.meta["hide"] = ["navigation", "toc"]
     return markdown
 
 
-def on_page_content(content: str, **_: Any) -> str:
+def on_page_content(content: str, page: Any, **_: Any) -> str:
     """Add what the theme's copy button and docs/assets/site.css need."""
     content = _SESSION.sub(_with_commands, content)
-    return re.sub(r"(?s)<table>\s*<thead>.*?</table>", _with_labels, content)
+    content = re.sub(r"(?s)<table>\s*<thead>.*?</table>", _with_labels, content)
+    if page.file.src_uri == site_path(HOME):
+        return f'<div class="home">{content}</div>'
+    return content
 
 
 def _with_commands(session: re.Match[str]) -> str:

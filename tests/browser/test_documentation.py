@@ -52,7 +52,7 @@ def test_a_search_finds_the_recipe_or_the_main_path_first(browser, documentation
     found = {}
     with browser.new_page() as page:
         page.set_default_timeout(WAIT_S * 1000)
-        page.goto(f"{documentation}/contents.html")
+        page.goto(f"{documentation}/index.html")
         box = page.locator(".md-search__input")
         box.click()
         for query in FIRST_PAGES:
@@ -116,6 +116,22 @@ def test_a_laptops_first_screen_has_the_headline_the_button_and_the_example_besi
 def test_on_a_phone_the_timeline_is_below_the_example(browser, documentation):
     *_, example, picture = first_screen(browser, documentation, PHONE)
     assert picture["y"] > example["y"] + example["height"]
+
+
+def test_the_home_page_has_a_title_and_lines_that_can_be_read(browser, documentation):
+    widths_em = "(texts) => texts.map((text) => text.clientWidth / parseFloat(getComputedStyle(text).fontSize))"
+    with browser.new_page(viewport={"width": 1360, "height": 900}) as page:
+        page.goto(f"{documentation}/index.html")
+        assert page.title() == "Background tasks that survive a kill - Celeriac"
+        assert max(page.locator("article :is(p, li):not(:has(img))").evaluate_all(widths_em)) < 45
+
+
+def test_the_tabs_open_on_their_indexes(browser, documentation):
+    with browser.new_page(viewport={"width": 1360, "height": 900}) as page:
+        page.goto(f"{documentation}/index.html")
+        for tab in ("Learn", "Recipes", "Guides", "Reference", "Project"):
+            page.locator(".md-tabs").get_by_role("link", name=tab).click()
+            page.wait_for_url(f"**/{tab.lower()}/index.html")
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])

@@ -15,7 +15,7 @@ from support.recipes import files_of, write_django_project
 
 pytestmark = pytest.mark.slow
 
-PAGES = sorted(ROOT.glob("docs/recipes/*.md"))
+PAGES = sorted(path for path in ROOT.glob("docs/recipes/*.md") if path.name != "index.md")
 _PYTHON = re.compile(r"^```py(?:thon)?\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _ESCAPE = re.compile(r"\bcast\b|type: *ignore|# *mypy:|no_type_check")
 _DJANGO_CONFIG = """

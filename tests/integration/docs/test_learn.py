@@ -18,7 +18,8 @@ from . import reader
 pytestmark = pytest.mark.slow
 
 _GUIDES_WITH_OUTPUT = [ROOT / "docs/guides/operating/timelines.md", ROOT / "docs/guides/operating/stuck-workflows.md"]
-PAGES = sorted([*ROOT.glob("docs/learn/*.md"), *ROOT.glob("docs/recipes/*.md"), *_GUIDES_WITH_OUTPUT])
+_LESSONS_AND_RECIPES = [*ROOT.glob("docs/learn/*.md"), *ROOT.glob("docs/recipes/*.md")]
+PAGES = sorted(path for path in [*_LESSONS_AND_RECIPES, *_GUIDES_WITH_OUTPUT] if path.name != "index.md")
 _AGENT = "$HOME/celeriac/examples/agent"
 _REDIS = "redis://queue.internal"
 _DATABASE = re.compile(r"(postgresql\+\w+)://localhost/shop")

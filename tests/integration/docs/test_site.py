@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from celeriac import __version__
 from celeriac._settings.defaults import SETTINGS
 from celeriac.cli.command_table import COMMANDS
 from support.paths import ROOT
@@ -33,9 +34,26 @@ def _paths(entries: list[dict]) -> list[str]:
     return [path for value in values for path in ([value] if isinstance(value, str) else _paths(value))]
 
 
-def test_the_home_page_is_the_readme(site):
-    home = site.pages["index.md"].replace(' markdown="block"', "")
-    assert _LINK.sub("", home) == _LINK.sub("", (ROOT / "README.md").read_text(encoding="utf-8"))
+def test_the_home_page_has_the_tested_example_of_the_readme(site):
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    assert _CODE.search(site.pages["index.md"])[0] == _CODE.search(readme)[0]
+
+
+def test_the_home_page_and_the_changelog_name_the_version(site):
+    assert f"This is version {__version__}. " in site.pages["index.md"]
+    assert f"\n## {__version__}\n" in site.pages["repository/CHANGELOG.md"]
+
+
+@pytest.mark.never_rerun
+@pytest.mark.parametrize("tab", ["Learn", "Recipes", "Guides", "Reference"])
+def test_a_tab_opens_on_an_index_that_says_when_to_read_each_of_its_pages(site, tab):
+    folder = tab.lower()
+    index = f"{folder}/index.md"
+    assert _paths(next(entry[tab] for entry in site.navigation if tab in entry))[0] == index
+
+    described = re.findall(r"(?m)^(?:-|\d+\.) \[.+?\]\((.+?)\): \w", site.pages[index])
+    pages = [path for path in site.pages if path.startswith(f"{folder}/") and path != index]
+    assert sorted(f"{folder}/{path}" for path in described) == sorted(pages)
 
 
 @pytest.mark.never_rerun
@@ -47,7 +65,7 @@ def test_the_navigation_has_every_guide_and_reference_once(site):
 
 @pytest.mark.parametrize("tab", ["Guides", "Reference"])
 def test_each_section_of_the_navigation_has_a_folder_of_its_own(site, tab):
-    sections = next(entry[tab] for entry in site.navigation if tab in entry)
+    _index, *sections = next(entry[tab] for entry in site.navigation if tab in entry)
     folders = []
     for section in sections:
         (folder,) = {Path(path).parent for path in _paths([section])}
