@@ -113,11 +113,9 @@ def _title(path: Path) -> str:
 
 def navigation() -> list[dict[str, Any]]:
     """Return MkDocs' ``nav``: the home page, and a tab for each index that it lists."""
-    tabs: list[dict[str, Any]] = [{"Home": site_path(HOME)}]
-    for line in HOME.read_text(encoding="utf-8").splitlines():
-        if entry := _ENTRY.match(line):
-            tabs.append({entry[1]: _tab(DOCS / entry[2])})
-    return tabs
+    entries = map(_ENTRY.match, HOME.read_text(encoding="utf-8").splitlines())
+    tabs = [{entry[1]: _tab(DOCS / entry[2])} for entry in entries if entry]
+    return [{"Home": site_path(HOME)}, *tabs]
 
 
 def _tab(index: Path) -> list[dict[str, Any]]:
