@@ -33,7 +33,7 @@ from celeriac._core.model.stores.facts import BackendFacts
 from celeriac._core.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record, join_fields
 from celeriac._core.wire.serialization.registry import find_serializer
 from celeriac._core.wire.serialization.serializers import JSON
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.errors import StoreDenied, StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.base.records import record_of
 
@@ -161,7 +161,10 @@ class CassandraBackend(AtomicKeyValueBackend):
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         causes = [exc, *(getattr(exc, "errors", None) or {}).values()]
-        wrong = (cassandra.AuthenticationFailed, cassandra.Unauthorized, cassandra.RequestValidationException)
+        if any(isinstance(each, cassandra.Unauthorized) for each in causes):
+            return StoreDenied
+
+        wrong = (cassandra.AuthenticationFailed, cassandra.RequestValidationException)
         return StoreMisconfigured if any(isinstance(each, wrong) for each in causes) else StoreUnavailable
 
     def _run(self, query: str, *values: Any) -> Any:

@@ -11,10 +11,10 @@ from botocore import exceptions, loaders  # pyright: ignore[reportMissingImports
 from botocore.config import Config  # pyright: ignore[reportMissingImports]
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import StoreDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
 
 _MISCONFIGURED = re.compile(
-    r"AccessDenied|InvalidAccessKeyId|InvalidClientTokenId|InvalidSecurity|Signature|UnrecognizedClient"
+    r"InvalidAccessKeyId|InvalidClientTokenId|InvalidSecurity|Signature|UnrecognizedClient"
     r"|NoSuchBucket|NotImplemented|InvalidAttribute(Name|Value)"
 )
 _REJECTED = re.compile(
@@ -46,6 +46,9 @@ def error_code(exc: Exception) -> str:
 
 def classify(exc: Exception) -> type[CeleriacError]:
     """Return the store error for an exception of boto3."""
+    if "AccessDenied" in error_code(exc):
+        return StoreDenied
+
     incomplete = (exceptions.NoCredentialsError, exceptions.PartialCredentialsError, exceptions.NoRegionError)
     if isinstance(exc, (*incomplete, exceptions.ParamValidationError)) or _MISCONFIGURED.search(error_code(exc)):
         return StoreMisconfigured

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import StoreDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.key_value import Stored
 
 EXPIRY = "celeriacexpires"
@@ -45,6 +45,8 @@ def stored_of(document: Mapping[str, Any], value_field: str, version_field: str)
 
 def error_of_status(status: object) -> type[CeleriacError]:
     """Classify the HTTP status of a failed request. A missing key must be handled before: 404 means a missing store."""
-    if status in {401, 403, 404}:
+    if status == 403:
+        return StoreDenied
+    if status in {401, 404}:
         return StoreMisconfigured
     return StoreRejected if status in {400, 413} else StoreUnavailable

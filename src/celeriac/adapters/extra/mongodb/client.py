@@ -12,7 +12,13 @@ from pymongo.read_concern import ReadConcern  # pyright: ignore[reportMissingImp
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.stores.tls import find_tls_options, is_tls_option
 from celeriac._core.model.stores.urls import mask_url, parse_url
-from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import (
+    StoreDenied,
+    StoreLoginRefused,
+    StoreMisconfigured,
+    StoreRejected,
+    StoreUnavailable,
+)
 from celeriac.adapters.base.tls import FILE_NAMES, parse_tls_options
 
 VALUE_BYTES_MAX = 15 * 1024 * 1024
@@ -126,6 +132,8 @@ def classify(exc: Exception) -> type[CeleriacError]:
     code = getattr(exc, "code", None)
     if code == _AUTHENTICATION_FAILED:
         return StoreLoginRefused
-    if code == _UNAUTHORIZED or isinstance(exc, (pymongo.errors.ConfigurationError, pymongo.errors.InvalidName)):
+    if code == _UNAUTHORIZED:
+        return StoreDenied
+    if isinstance(exc, (pymongo.errors.ConfigurationError, pymongo.errors.InvalidName)):
         return StoreMisconfigured
     return StoreRejected if isinstance(exc, (pymongo.errors.InvalidDocument, UnicodeError)) else StoreUnavailable
