@@ -134,7 +134,7 @@ def test_a_rate_that_the_same_deploy_lowers_outlasts_a_second_restart():
         assert starts_by_key(cluster) == Counter(keys)
 
 
-def test_a_probed_task_keeps_its_turn_at_a_limit_that_another_task_has_used():
+def test_a_prechecked_task_keeps_its_turn_at_a_limit_that_another_task_has_used():
     keys = CLOSED[:20]
     with stopped_cluster(has_lanes=True, limit=replace(HOURLY, interval_s=60.0), keys=keys) as cluster:
         cluster.send(keys, task="other", queue="other")

@@ -68,7 +68,7 @@ def test_a_bucket_that_another_node_uses_after_the_common_read_is_not_exceeded(n
     assert len(next(answers).starts) == 1
 
 
-def test_a_probe_takes_nothing_and_says_when_a_closed_bucket_opens(nodes, clock):
+def test_a_precheck_takes_nothing_and_says_when_a_closed_bucket_opens(nodes, clock):
     hourly = SharedLimit("hourly", interval_s=3600.0)
     (answer,) = nodes[0].request([request_for(0, hourly)])
     assert (answer.starts, answer.buckets[0].has_refused) == ((), False)
@@ -79,7 +79,7 @@ def test_a_probe_takes_nothing_and_says_when_a_closed_bucket_opens(nodes, clock)
     assert answer.buckets[0].retry_at == pytest.approx(clock.wall() + 3600, abs=0.1)
 
 
-def test_a_probe_does_not_count_the_permits_of_a_dead_node(nodes, clock):
+def test_a_precheck_does_not_count_the_permits_of_a_dead_node(nodes, clock):
     assert granted(nodes[1], 3) == 3
     clock.move_to(clock.monotonic() + LEASE_S + 1)
     (answer,) = nodes[0].request([request_for(0, THREE)])

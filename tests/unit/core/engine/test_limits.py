@@ -312,7 +312,7 @@ def test_a_refused_permit_is_requested_again(make):
 
 
 @pytest.fixture
-def probing(make):
+def prechecking(make):
     """A node with one slot and lanes, whose first key has proved to be closed for an hour. Each call has a new key."""
     node = make()
     node.state.override_policy("hourly", TaskPolicy("hourly", limits=TaskLimits(shared=(HOURLY,))))
@@ -334,8 +334,8 @@ def answer_all(node, closed_s):
     node.handle_events(*answers)
 
 
-def test_claims_double_while_new_keys_are_closed_and_each_is_probed_in_one_effect(probing):
-    node = probing
+def test_claims_double_while_new_keys_are_closed_and_each_is_prechecked_in_one_effect(prechecking):
+    node = prechecking
     for claim_size in (3, 7, 15, 31):
         assert node.state.asked == claim_size
         node.deliver(*["hourly"] * claim_size)
@@ -346,8 +346,8 @@ def test_claims_double_while_new_keys_are_closed_and_each_is_probed_in_one_effec
         assert [item.verdict for item in node.items()] == [Requeue()] * claim_size
 
 
-def test_a_job_whose_key_proves_open_requests_a_permit_or_goes_back_for_lack_of_a_slot(probing):
-    node = probing
+def test_a_job_whose_key_proves_open_requests_a_permit_or_goes_back_for_lack_of_a_slot(prechecking):
+    node = prechecking
     node.deliver(*["hourly"] * 3)
     answer_all(node, closed_s=0.0)
     (request,) = requests_of(node)
@@ -358,8 +358,8 @@ def test_a_job_whose_key_proves_open_requests_a_permit_or_goes_back_for_lack_of_
     assert [item.verdict for item in node.items()] == [Requeue()] * 2
 
 
-def test_a_probed_job_stays_while_a_slow_store_answers_its_request_for_a_permit(probing):
-    node = probing
+def test_a_prechecked_job_stays_while_a_slow_store_answers_its_request_for_a_permit(prechecking):
+    node = prechecking
     node.deliver("hourly")
     answer_all(node, closed_s=0.0)
     node.tick(1.0)
