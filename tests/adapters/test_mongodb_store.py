@@ -32,4 +32,4 @@ def test_a_user_without_rights_on_the_state_store_can_still_explain_a_task(tmp_p
 
         with Celeriac("shop", broker=f"sqlite:///{tmp_path}/celeriac.db", set_as_current=False) as app:
             app.conf.state_backend = f"mongodb://reader:secret@127.0.0.1:{port}/state?authSource=admin"
-            assert app.operations.tasks.why("never sent").kind == "unknown"
+            assert app.operations.tasks.why("never sent").kind == "not_found"
