@@ -209,4 +209,6 @@ def main(kind, *figures):
 
 
 if __name__ == "__main__":
+    if sys.argv[1:2] not in (["redis"], ["rabbitmq"], ["postgres"]):
+        sys.exit(__doc__)
     main(*sys.argv[1:])

@@ -226,4 +226,6 @@ def main(kind, *figures):
 
 
 if __name__ == "__main__":
+    if sys.argv[1:2] not in (["redis"], ["postgres"]):
+        sys.exit(__doc__)
     main(*sys.argv[1:])
