@@ -65,6 +65,19 @@ def test_a_cluster_that_does_not_search_gives_up_only_promptness(first):
         assert all(any(cost in violation for cost in costs) for violation in report.violations), report.text()
 
 
+@pytest.mark.parametrize("first", _mostly_in_full_form(range(MIXED_FROM, MIXED_FROM + 1500, 50)))
+def test_a_default_pool_that_starts_on_demand_gives_up_only_promptness(first):
+    """A pool that is starting holds its first tasks, although another node may have a slot for them."""
+    for seed in range(first, first + 50):
+        plan = plan_of(seed)
+        default, *others = plan.policy.pools
+        if not others:
+            continue
+        pools = (replace(default, on_demand=True), *others)
+        report = simulate(seed, replace(plan, policy=replace(plan.policy, pools=pools)))
+        assert all("while a slot is idle" in violation for violation in report.violations), report.text()
+
+
 def test_a_seed_always_gives_the_same_run():
     assert simulate(7).history == simulate(7).history
 

@@ -98,6 +98,8 @@ class SimNode:
         world.after(RENEW_S, self._renew)
         self._tell("node_up")
         self._carry(engine.start(self.state, self._time()))
+        if self.state.wake_at is not None:
+            self._pump_soon(self.state.wake_at)
 
     # ------------------------------------------------------------ the loop
 
