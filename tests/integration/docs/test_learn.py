@@ -65,6 +65,6 @@ def test_a_page_that_is_wrong_is_noticed(page: str, tmp_path: Path, monkeypatch:
 
 def test_the_install_lines_name_the_clone_and_extras_that_exist():
     text = "".join(path.read_text(encoding="utf-8") for path in PAGES)
-    named = re.findall(r'pip install "\$HOME/celeriac\[([\w,]+)\]"', text)
+    named = re.findall(r'pip install "\$HOME/celeriac\[([\w,-]+)\]"', text)
     assert len(named) == text.count("pip install")
     assert set(",".join(named).split(",")) <= set(metadata.metadata("celeriac").get_all("Provides-Extra"))

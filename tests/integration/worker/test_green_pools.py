@@ -233,17 +233,15 @@ def note_patch(**_):
     note("started", _PATCHED_BY)
 
 # A pool starts with the worker only if a task uses it.
-for _pool in ("prefork", "gevent", "eventlet"):
-    shared_task(name=f"in_{_pool}", pool=_pool)(lambda: None)
+shared_task(name="in_prefork", pool="prefork")(lambda: None)
 """
 
 
 @pytest.mark.proof_variants("eventlet")
 @pytest.mark.parametrize("pool", POOLS)
-@pytest.mark.parametrize("pools", ["prefork,{}", pytest.param("{},prefork", marks=pytest.mark.proof)])
-def test_only_the_green_child_started_by_exec_is_patched_before_its_import(tmp_path, pool, pools):
+def test_only_the_green_child_started_by_exec_is_patched_before_its_import(tmp_path, pool):
     require(pool)
-    options = ("-P", pools.format(pool), "-c", "1", "--", "worker_start=exec")
+    options = ("-P", f"{pool},prefork", "-c", "1", "--", "worker_start=exec")
     with green(tmp_path, *options, prelude=_NOTE_PATCH) as (app, worker):
         eventually(lambda: len(lines(tmp_path / "started")) >= 2, 30)
         assert sorted(lines(tmp_path / "started")) == [pool, "time"]

@@ -12,7 +12,13 @@ import pytest
 from celeriac import Celeriac
 from celeriac._core.model.message import Ack, Record, Settlement
 from celeriac._core.wire.records import RecordHead, encode_state, encode_success
-from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import (
+    StoreDenied,
+    StoreLoginRefused,
+    StoreMisconfigured,
+    StoreRejected,
+    StoreUnavailable,
+)
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -256,7 +262,7 @@ def test_a_cluster_with_unassigned_slots_is_unavailable(make_redis):
         ("UNBLOCKED force unblock from blocking operation", StoreUnavailable),
         ("DENIED Redis is running in protected mode", StoreMisconfigured),
         ("WRONGPASS invalid username-password pair or user is disabled.", StoreLoginRefused),
-        ("NOPERM this user has no permissions to run the 'get' command", StoreMisconfigured),
+        ("NOPERM this user has no permissions to run the 'get' command", StoreDenied),
         ("ERR AUTH <password> called without any password configured for the default user", StoreMisconfigured),
         ("ERR SELECT is not allowed in cluster mode", StoreMisconfigured),
         ("ERR string exceeds maximum allowed size (proto-max-bulk-len)", StoreRejected),
