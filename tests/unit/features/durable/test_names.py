@@ -1,5 +1,6 @@
 """Names and durations that come from data."""
 
+import sys
 from datetime import timedelta
 from decimal import Decimal
 
@@ -80,8 +81,9 @@ def test_an_event_with_such_a_name_is_found_and_comes_back_under_it(app, sandbox
     result = job.delay()
     sandbox.drain()
     assert len(app.operations.workflows.list(WorkflowFilter(awaits=name)).workflows) == 1
-    with pytest.raises(ValueError, match="would pass over this event"):
-        app.operations.tasks.notify(result.id, name, "seven")
+    if sys.implementation.name != "pypy":  # its substitute for msgspec cannot describe types
+        with pytest.raises(ValueError, match="would pass over this event"):
+            app.operations.tasks.notify(result.id, name, "seven")
 
     result.notify(name, 7)
     assert result.get() is True

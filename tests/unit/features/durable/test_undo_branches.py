@@ -208,6 +208,12 @@ def test_the_undo_of_each_item_runs_to_its_end(orders):
     assert orders.ledger[6:] == [f"{what} {room}" for room in (2, 1, 0) for what in ("release", "refund")]
 
 
+async def end_handler():
+    """Do what the guide asks for on PyPy 7.3.19, where a future's error stays current until the coroutine next waits."""
+    if sys.implementation.name == "pypy":
+        await asyncio.sleep(0)
+
+
 class TestAFailedGather:
     """The car is declined while the hotel is being booked. The hotel's coroutine would go on to confirm it."""
 
@@ -262,6 +268,7 @@ class TestAFailedGather:
             await orders.step("train")
 
         async def after_handler():
+            await end_handler()
             if how == "sleep":
                 await orders.sleep(seconds=0)
             await {
@@ -370,6 +377,7 @@ def test_an_eager_coroutine_undoes_a_failed_gather_after_its_running_step(app, s
     async def trip():
         with suppress(Declined), orders.undo("bookings"):
             await asyncio.gather(lasting(orders, "hotel", lambda: "car" in orders.ledger), orders.step("car"))
+        await end_handler()
         await orders.step("train")
 
     orders.during("car", Declined())
