@@ -213,7 +213,8 @@ def test_doctor_and_failures_show_a_mismatch_with_its_whole_remedy_on_lines_of_i
     eventually(lambda: site.app.operations.failures.list().tasks)
     for output in (foreseen, site.cli("failures").stdout):
         lines = [line.strip() for line in output.splitlines()]
-        assert any(line.startswith("deploy the code that") and line.endswith("retry the task.") for line in lines)
+        remedies = [line for line in lines if line.startswith("deploy the code that")]
+        assert any(line.endswith("retry the task.") for line in remedies), output
         assert "If the code has not changed, it depends on a value that has to come from a step" in lines
 
 
