@@ -17,7 +17,7 @@ from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.wire.migrations import upgrade_journal, upgrade_page
 from celeriac._features.durable.rules import Journal, RecordedStep
 
-FORMAT = 3
+FORMAT = 4
 
 
 class JournalTooNew(BackendUnavailable):
