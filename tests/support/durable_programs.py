@@ -75,6 +75,8 @@ def _indented(lines: list[str]) -> list[str]:
 
 class _Generator:
     def __init__(self, seed: int, is_async: bool, with_edit: bool) -> None:
+        self.finally_depth = 0
+        """How many ``finally`` blocks a suspension would meet here. A sleep or a wait is refused under any."""
         self.chance = random.Random(seed)
         self.is_async = is_async
         self.program = Program(seed)
@@ -204,8 +206,12 @@ class _Generator:
         return ["for _ in range(2):", *_indented(self.suite(depth))]
 
     def guarded(self, depth: int) -> list[str]:
+        has_finally = self.chance.random() < 0.25
+        self.finally_depth += has_finally
         lines = ["try:", *_indented(self.suite(depth, most=3))]
-        if self.chance.random() < 0.25:
+        self.finally_depth -= has_finally
+
+        if has_finally:
             # A step comes first, because it stops a suspended body from seeing more.
             last_steps = [*self.step(depth), *self.suite(depth, most=1)]
             return [*lines, "finally:", "    if not run.is_killed:", *_indented(_indented(last_steps))]
@@ -255,10 +261,15 @@ class _Generator:
         function = f"execution.{'a' * self.is_async}items"
         return [self.durable("loop", named, function, self.work("items", depth, tries, may_revoke=True))]
 
-    def sleep(self, _depth: int) -> list[str]:
+    def sleep(self, depth: int) -> list[str]:
+        if self.finally_depth:
+            return self.step(depth)
         return [f"run.waited({self.durable('sleep', repr('nap'), str(self.chance.randint(0, 2) * UNIT_S))})"]
 
-    def wait(self, _depth: int) -> list[str]:
+    def wait(self, depth: int) -> list[str]:
+        if self.finally_depth:
+            return self.step(depth)
+
         self.program.needs_worker = True
         timeout = f"timeout={self.chance.randint(0, 3) * UNIT_S}"
         kinds = ", ".join(f"{name!r}: Approval" for name in EVENTS)

@@ -85,9 +85,15 @@ def test_a_refusal_cannot_be_caught(states_of, did, catch, call):
 
 
 @pytest.mark.parametrize("catch", IN_BODY)
-def test_the_timeout_of_a_wait_can_be_caught_but_not_its_suspension(states_of, did, catch):
-    assert states_of(catch, lambda: durable.await_for("go", timeout=60)) == ["SUSPENDED", "SUCCESS"]
-    assert did == ["handled WaitTimeout"]
+def test_the_timeout_of_a_call_can_be_caught_but_not_its_suspension(app, states_of, did, catch):
+    late = app.task(name="late")(lambda: None).s().set(countdown=7200)
+    states = states_of(catch, lambda: durable.acall("go", late, timeout=60))
+    assert (states[0], states[-1], did) == ("SUSPENDED", "SUCCESS", ["handled WaitTimeout"])
+
+
+@pytest.mark.parametrize("catch", IN_BODY)
+def test_the_refusal_of_a_wait_whose_suspension_meets_a_step_cannot_be_caught(states_of, did, catch):
+    assert (states_of(catch, lambda: durable.await_for("go", timeout=60)), did) == (["FAILURE"], [])
 
 
 @pytest.mark.parametrize("catch", IN_BRANCH)

@@ -280,10 +280,12 @@ def test_steps_run_on_threads_that_have_the_context(app, sandbox, did):
 
 @pytest.mark.parametrize("caught", [Exception, BaseException])
 def test_a_suspension_outlasts_handlers_and_runs_no_step_in_finally(app, sandbox, did, caught):
+    nap = app.task(name="nap")(lambda: None)
+
     @app.task(durable=True, bind=True, autoretry_for=(BaseException,))
     def task(self):
         try:
-            durable.sleep("nap", 60)
+            durable.call("nap", nap.s().set(countdown=60))
         except caught:
             self.retry(throw=False)
             return "swallowed"

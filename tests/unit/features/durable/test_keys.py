@@ -53,7 +53,7 @@ def test_without_a_name_the_body_and_a_loop_get_advice(app, sandbox, body, advic
 @pytest.mark.parametrize("asked", ["before", "inside", "never"])
 @pytest.mark.parametrize("between", ["nothing", "sleep", "undo", "success"])
 def test_a_new_key_directly_after_an_error_gets_one_warning(app, sandbox, caplog, asked, between):
-    errors = [] if between == "success" else [ConnectionError()]
+    errors = [] if between == "success" else [LookupError()]
     refund = app.task(name="refund")(lambda: None)
 
     def charge(key):
@@ -67,7 +67,7 @@ def test_a_new_key_directly_after_an_error_gets_one_warning(app, sandbox, caplog
     def order():
         for _ in range(2):
             key = durable.key("charge") if asked == "before" else None
-            with suppress(ConnectionError), durable.undo("charge", refund.s()) if between == "undo" else nullcontext():
+            with suppress(LookupError), durable.undo("charge", refund.s()) if between == "undo" else nullcontext():
                 durable.step("charge", charge, key)
             if between == "sleep":
                 durable.sleep("pause", 1)

@@ -105,15 +105,17 @@ def test_a_generator_that_a_suspension_leaves_open_makes_no_durable_call(app, sa
         finally:
             await durable.astep("close", did.later, "close")
 
+    nap = app.task(name="nap")(lambda: None).s().set(countdown=60)
+
     def body():
         iterator = pages()
         for _ in iterator:
-            durable.sleep("nap", 60)
+            durable.call("nap", nap)
 
     async def abody():
         iterator = apages()
         async for _ in iterator:
-            await durable.asleep("nap", 60)
+            await durable.acall("nap", nap)
 
     @app.task(durable=True)
     def collector():
