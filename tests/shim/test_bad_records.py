@@ -74,7 +74,8 @@ class Deployment:
         environment["CELERY_RESULT_BACKEND"] = self._result_url(request, stack)
         if store in ("postgres", "redis"):
             environment["CELERY_BROKER_URL"] = environment["CELERY_RESULT_BACKEND"]
-        elif store == "django-db":  # with a broker that Celery can use too, chords are counted in Django's database
+        elif store in ("django-db", "django-db-by-name"):
+            # With a broker that Celery can use too, chords are counted in Django's database.
             environment["CELERY_BROKER_URL"] = request.getfixturevalue("redis_url")
 
         self.worker = Worker(
@@ -229,6 +230,35 @@ def test_a_short_error_for_all_calls_of_a_task_is_waited_out_although_the_test_r
     site.await_end(HELD, dead=0)
 
 
+@on_stores("django-db-by-name")
+def test_a_short_error_for_all_members_of_a_chord_is_waited_out_and_holds_no_slot(site):
+    site.fail("*")
+    send = f"""if True:
+        from celery import chord
+        chord(work.si().set(task_id=task_id) for task_id in {HELD})(echo.s().set(task_id="body"))
+    """
+    site.project.run("python", "-c", f"from jobs import *\n{send}")
+    eventually(lambda: site.runs().keys() == set(HELD), WAIT_S)  # three members on two slots
+    time.sleep(1.5 * OUTAGE_S)
+    site.fail("")
+
+    site.await_end([*HELD, "body"], dead=0)
+    assert site.project.run("python", "-c", "from jobs import *; print(echo.AsyncResult('body').get())").strip() == str([None] * 3)
+
+
+@on_stores("django-db-native")
+def test_revoking_a_chord_of_a_native_app_reaches_its_members_although_the_backend_imports_celery(site):
+    program = """if True:
+        from celeriac import chord
+        assert app.backend and "celery" in sys.modules
+        result = chord(work.si().set(countdown=3) for _ in range(3))(work.si())
+        result.revoke()
+    """
+    site.project.run("python", "-c", f"from jobs import *\n{program}")
+    eventually(lambda: site.worker.output().count("revoked") >= 3 or site.runs(), WAIT_S)
+    assert not site.runs()
+
+
 @on_stores(proof=("django-db-known-ids",))
 def test_many_odd_rows_in_a_row_do_not_hold_up_the_tasks_behind_them(site):
     site.send(*(f"deleted-{number}" for number in range(40)), *GOOD)
@@ -268,6 +298,6 @@ def test_a_missing_migration_is_waited_out(site):
 def test_a_chord_fails_with_the_error_of_a_member_whose_record_is_bad(site):
     assert "header" in site.project.run("python", "fan_out.py", "give_up", "good-but-unreadable")
     site.fail("bad")
-    assert "not today" in site.project.run("python", "fan_out.py", "work", "bad")
+    assert "not today" in site.project.run("python", "fan_out.py", "end_last", "bad")
     assert site.worker.node == site.node
     assert site.runs()["bad"] == 1

@@ -5,6 +5,10 @@ worker that counts the last task deletes the row and reads the stored results of
 
 A task may run twice, and the row does not tell which tasks have been counted. Celeriac's workers ("our workers" below)
 therefore record that in a `_Progress`, which they write in the same transaction as the counter.
+
+A task's result is stored in that transaction too. If that fails with an unknown error, the `_Progress` keeps the result
+for the chord. The task then ends without waiting, and the node writes its result like any other, under the rule of
+`celeriac.worker.node.evidence`.
 """
 
 from __future__ import annotations
@@ -13,19 +17,17 @@ import json
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from datetime import datetime
 from typing import Any
 
 import msgspec
 from django.apps import apps
 from django.db import router, transaction
 from django.db.models import F
-from django.utils import timezone
 
 from celeriac import states
 from celeriac._client.blobs import make_blobs
 from celeriac._core.model.errors import DecodeError
-from celeriac._core.model.message import Record
+from celeriac._core.model.message import Ack, Head, Record, Settlement
 from celeriac._core.model.ports import ChordStore
 from celeriac._core.model.stores.unknown_errors import is_unknown
 from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult, SharedForm
@@ -36,9 +38,7 @@ from celeriac._settings.serializers import result_serializer
 from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
 from celeriac.adapters.base.key_value import KeyValueBackend
 from celeriac.adapters.base.kv_chords import task_ids_of
-
-_ATTEMPTS_MAX = 5
-"""How often a count has to fail with an unknown error, while the database takes other results, to be refused."""
+from celeriac.worker.node.evidence import ErrorKind, WriteEvidence
 
 
 class _Progress(msgspec.Struct):
@@ -53,6 +53,8 @@ class _Progress(msgspec.Struct):
 
     The task that has completed the chord needs the ids if it runs again, and by then the counter is gone.
     """
+    unstored: dict[str, bytes] = {}
+    """By task id, the entries of the tasks that were counted although their results could not be stored."""
 
 
 class DjangoChords(ChordStore):
@@ -79,8 +81,7 @@ class DjangoChords(ChordStore):
         self._calling = calling
         formats = backend.formats
         self._formats = ResultFormats(formats.written, formats.accepted | {formats.written})
-        self._failing_since: dict[str, datetime] = {}
-        """By task id, when the counts that have not succeeded since first failed with an unknown error."""
+        self._evidence = WriteEvidence(done_at=lambda _record: 0.0)
 
     def shared_form(self) -> SharedForm:
         """Return how the workers of both Celery and Celeriac are to complete a chord that is sent now.
@@ -108,51 +109,43 @@ class DjangoChords(ChordStore):
         self._unshared.add_header_task(group_id, task_id, expires_s)
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
-        """Count a finished header task, and return all results if it completes the chord. Idempotent.
+        """Count a finished header task, and return all results if it completes the chord. Idempotent."""
+        try:
+            return self._add_result(part, stores_result=True)
+        except Exception as error:
+            if not is_unknown(error):
+                raise
 
-        Counting stores the task's result, and so runs the application's signal receivers. As in the node
-        (`celeriac.worker.node.evidence`), an unknown error is a refusal if it recurs while other results are stored.
-        """
-        last_error = None
-        for _ in range(_ATTEMPTS_MAX):
-            try:
-                completed = self._add_result(part)
-            except Exception as error:
-                if not is_unknown(error):
-                    raise
-                since = self._failing_since.setdefault(part.task_id, timezone.now())
-                if not self._takes_other_results(part.task_id, since):
-                    raise StoreUnavailable(str(error)) from error
-                last_error = error
-            else:
-                self._failing_since.pop(part.task_id, None)
-                return completed
-        raise StoreRejected(str(last_error)) from last_error
+        # Storing the result runs the application's signal receivers, so the error most likely concerns that row.
+        attempt = Settlement(None, Ack(), head=Head(part.task_id, ""))
+        try:
+            completed = self._add_result(part, stores_result=False)
+        except Exception as error:
+            if not is_unknown(error):
+                raise
+            # It is the chord's own rows that fail, and those the node does not write.
+            if self._evidence.examine(attempt, self._backend, self._backend) is not ErrorKind.REFUSAL:
+                raise StoreUnavailable(str(error)) from error
+            self._evidence.note_committed([attempt])
+            raise StoreRejected(str(error)) from error
+        self._evidence.note_committed([attempt])
+        return completed
 
-    def _takes_other_results(self, task_id: str, since: datetime) -> bool:
-        """Return whether a test result can be stored now, or else another task has stored its own since that time."""
-        with suppress(Exception):  # a receiver may refuse an id that it does not know
-            self._backend.probe_write()
-            return True
-
-        results = apps.get_registered_model("django_celery_results", "TaskResult").objects
-        with suppress(Exception), self._calling():  # the caller reports its own error
-            return bool(results.filter(status=states.SUCCESS, date_done__gt=since).exclude(task_id=task_id).exists())
-        return False
-
-    def _add_result(self, part: HeaderResult) -> CompletedHeader | None:
+    def _add_result(self, part: HeaderResult, *, stores_result: bool) -> CompletedHeader | None:
         with self._locked_counter(part.group_id) as counter:
             progress = self._read_progress(part.group_id)
             if counter is not None:
-                return self._count(part, counter, progress or _Progress())
+                progress = progress or _Progress()
+                self._keep_result(part, progress, stores_result=stores_result)
+                return self._count(part, counter, progress)
         # There is no counter. If our workers have never counted in one either, the chord is left to `unshared`.
         if progress is None:
             return self._unshared.add_result(part)
         # The counter has been deleted. Only the task that completed the chord gets the results, if it runs again.
         if progress.completed_by != part.task_id:
             return None
-        self._ensure_stored(part)
-        return self._completed(part.group_id, progress.header, self._backend.read(task_ids_of(progress.header)))
+        self._keep_result(part, progress, stores_result=stores_result)
+        return self._completed(progress.header, self._entries(part.group_id, progress.header, progress))
 
     @contextmanager
     def _locked_counter(self, group_id: str) -> Iterator[Any]:
@@ -172,16 +165,15 @@ class DjangoChords(ChordStore):
         """
         header = ((part.group_id, None), json.loads(counter.sub_tasks))
         task_ids = task_ids_of(header)
-        self._ensure_stored(part)
 
         positions = {position for position, task_id in enumerate(task_ids) if task_id == part.task_id}
         counter.count -= len(positions - progress.counted)
         progress.counted |= positions
 
-        records: Sequence[Record | None] = ()
+        entries: Sequence[bytes | None] = ()
         if counter.count <= 0:
-            records = self._backend.read(task_ids)
-            unfinished = {position for position, record in enumerate(records) if not _is_ready(record)}
+            entries = self._entries(part.group_id, header, progress)
+            unfinished = {position for position, entry in enumerate(entries) if entry is None}
             counter.count = len(unfinished - progress.counted)
 
         if counter.count:
@@ -190,8 +182,16 @@ class DjangoChords(ChordStore):
             return None
 
         counter.delete()
-        self._write_progress(part.group_id, _Progress(completed_by=part.task_id, header=header))
-        return self._completed(part.group_id, header, records)
+        self._write_progress(part.group_id, _Progress(completed_by=part.task_id, header=header, unstored=progress.unstored))
+        return self._completed(header, entries)
+
+    def _keep_result(self, part: HeaderResult, progress: _Progress, *, stores_result: bool) -> None:
+        """Keep a task's result for the chord's body, in its own row or else in the progress."""
+        if stores_result:
+            self._ensure_stored(part)
+            progress.unstored.pop(part.task_id, None)
+        else:
+            progress.unstored[part.task_id] = part.entry
 
     def _ensure_stored(self, part: HeaderResult) -> None:
         """Store the result of a header task, unless it is stored already.
@@ -216,16 +216,23 @@ class DjangoChords(ChordStore):
             record = encode_failure(head, value, None, time.time(), state)
         self._backend.write([record])
 
-    def _completed(self, group_id: str, header: Any, records: Sequence[Record | None]) -> CompletedHeader:
-        """Return the results of a header. If one is missing, return no entries, which means that results were lost."""
+    def _entries(self, group_id: str, header: Any, progress: _Progress) -> list[bytes | None]:
+        """Return the entry of each task of a header, or None for one that has no final result."""
+        task_ids = task_ids_of(header)
+        entries = dict(progress.unstored)
         serializer = result_serializer(self._app.conf)
-        entries = []
-        for record in records:
-            if record is None or not _is_ready(record):
-                return CompletedHeader(())
-            meta = decode_record(record, self._formats.accepted)
-            entries.append(encode_part(group_id, record.id, meta.status, meta.result, serializer))
-        return CompletedHeader(tuple(entries), encode_saved_group(header, serializer))
+        for record in self._backend.read([task_id for task_id in task_ids if task_id not in entries]):
+            if record is not None and _is_ready(record):
+                meta = decode_record(record, self._formats.accepted)
+                entries[record.id] = encode_part(group_id, record.id, meta.status, meta.result, serializer)
+        return [entries.get(task_id) for task_id in task_ids]
+
+    def _completed(self, header: Any, entries: Sequence[bytes | None]) -> CompletedHeader:
+        """Return the results of a header. If one is missing, return no entries, which means that results were lost."""
+        found = tuple(entry for entry in entries if entry is not None)
+        if len(found) < len(entries):
+            return CompletedHeader(())
+        return CompletedHeader(found, encode_saved_group(header, result_serializer(self._app.conf)))
 
     def _read_progress(self, group_id: str) -> _Progress | None:
         (value,) = self._backend.kv.get_many([_progress_key(group_id)])

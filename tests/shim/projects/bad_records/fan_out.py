@@ -6,5 +6,5 @@ from celery import chord
 from jobs import app, work
 
 name, task_id = sys.argv[1:]
-header = [app.tasks[name].si().set(task_id=task_id), work.si().set(task_id=f"good-beside-{task_id}")]
+header = [work.si().set(task_id=f"good-beside-{task_id}"), app.tasks[name].si().set(task_id=task_id)]
 print(repr(chord(header)(work.si().set(task_id=f"good-after-{task_id}")).get(timeout=60, propagate=False)))

@@ -2,13 +2,14 @@
 
 import os
 import sys
+import time
 
 from faults import Whim, strike
 
 from celeriac import Celeriac
 
 STORE = os.environ["STORE"]
-if STORE.startswith("django") or STORE.endswith("backend"):
+if STORE != "django-db-native" and (STORE.startswith("django") or STORE.endswith("backend")):
     from celery import Celery as Celeriac
 
 app = Celeriac("jobs")
@@ -35,10 +36,28 @@ elif STORE == "task-backend":
     options["backend"] = Files(app=app)
 
 
+def note_run(task):
+    with open("runs", "a") as runs:
+        runs.write(f"{task.request.id}\n")
+
+
 @app.task(bind=True, name="work", **options)
 def work(self):
-    with open("runs", "a") as runs:
-        runs.write(f"{self.request.id}\n")
+    note_run(self)
+
+
+@app.task(bind=True, name="end_last")
+def end_last(self):
+    from django_celery_results.models import ChordCounter
+
+    while ChordCounter.objects.get(group_id=self.request.group).count > 1:
+        time.sleep(0.05)
+    note_run(self)
+
+
+@app.task(name="echo")
+def echo(value):
+    return value
 
 
 @app.task(bind=True, name="give_up")
