@@ -304,6 +304,8 @@ class Committer:
 
         if self._evidence.failures:
             self._evidence.note_committed(settlements)
+            if any(one.follow_ups and one.receipt not in settled.stale for one in settlements):
+                self._evidence.note_sent()
         if settled.stale:
             stale_settlements = [settlement for settlement in settlements if settlement.receipt in settled.stale]
             log_dropped(stale_settlements, tasks.LEASE_LOST)
@@ -338,8 +340,12 @@ class Committer:
             raise self._outage(error)
 
         # A test record says nothing about verdicts and follow-ups, which the broker might fail for all tasks. So the
-        # settlement goes on waiting for those, unless the adapter too has taken the error for a refusal.
-        may_fail_task = bool(settlement.records) or isinstance(error, BrokerRejected)
+        # settlement goes on waiting for those, unless other follow-ups are sent or the adapter too sees a refusal.
+        may_fail_task = (
+            bool(settlement.records)
+            or isinstance(error, BrokerRejected)
+            or (bool(settlement.follow_ups) and self._evidence.are_follow_ups_refused(settlement))
+        )
         if kind is ErrorKind.REFUSAL and may_fail_task:
             try:
                 return self._commit_rejected(settlement, error)
@@ -692,8 +698,9 @@ class Committer:
                     self._broker.publish_follow_ups([(settlement.receipt, [message])])
                 else:
                     self._broker.publish([confirmed(message)])
-            except UNAVAILABLE_ERRORS as exc:
-                if not isinstance(exc, BrokerRejected):
+            except Exception as exc:
+                is_shown_refused = is_unknown(exc) and self._evidence.are_follow_ups_refused(settlement)
+                if not (is_shown_refused or isinstance(exc, BrokerRejected)):
                     self._published[id(settlement)] = settlement, [*refused, *messages[position:]]
                     raise
                 refused.append(message)

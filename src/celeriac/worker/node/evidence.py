@@ -17,6 +17,9 @@ After each failure, `WriteEvidence.examine` tests the store:
 
 A test record belongs to no task, so it passes a receiver that fails for all rows of one task. If several calls of a task
 are failing, and no other call of it has been stored, they therefore get many more attempts.
+
+Nor does a test record say anything about messages. A follow-up is refused only if the broker has meanwhile taken a
+follow-up of another task, and after as many attempts, because the error may hit all messages of one queue.
 """
 
 from __future__ import annotations
@@ -59,6 +62,8 @@ class _Failing(Struct):
     """How many of its failures count against it."""
     is_singled_out: bool = False
     """Whether another call of its task has been stored since `began_at`."""
+    has_seen_send: bool = False
+    """Whether the follow-ups of another settlement have been committed since `began_at`."""
     is_refused: bool = False
 
 
@@ -137,6 +142,16 @@ class WriteEvidence:
         """Return whether the store is known to refuse the outcome of this settlement's task."""
         failing = self.failures.get(_key_of(settlement))
         return failing is not None and failing.is_refused
+
+    def are_follow_ups_refused(self, settlement: Settlement) -> bool:
+        """Return whether an unknown error in sending a follow-up of this settlement is a refusal."""
+        failing = self.failures.get(_key_of(settlement))
+        return failing is not None and failing.has_seen_send and failing.count >= _COMMON_FAILURES_MAX
+
+    def note_sent(self) -> None:
+        """Note that the broker has taken the follow-ups of some settlement."""
+        for failing in self.failures.values():
+            failing.has_seen_send = True
 
     def note_committed(self, settlements: Sequence[Settlement]) -> None:
         """Forget the failures of these settlements, and note the others, whose results may serve as evidence."""

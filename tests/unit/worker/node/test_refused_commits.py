@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from celeriac._core.engine.events import Confirmed
 from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
-from celeriac._core.model.message import Ack, Bury, Message, Settlement
+from celeriac._core.model.message import Ack, Bury, Message, Record, Settlement
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
@@ -101,6 +101,52 @@ def test_a_refused_settlement_is_retried_while_the_others_are_committed_and_repo
     assert link.pending == 0
     depth = broker.admin.depth(["q"])[0]
     assert (depth.claimed, depth.dead) == (0, isinstance(verdict, Bury))
+
+
+class Whimsical(MemoryBroker):
+    """A broker that raises an arbitrary error for the messages with some ids."""
+
+    odd_ids = frozenset()
+
+    def _check(self, messages):
+        if any(message.id in self.odd_ids for message in messages):
+            raise RuntimeError("not today")
+
+    def publish(self, messages):
+        self._check(messages)
+        super().publish(messages)
+
+    def settle(self, settlements, then_take=None):
+        self._check(message for one in settlements for message in one.follow_ups)
+        return super().settle(settlements, then_take)
+
+
+@pytest.mark.parametrize("has_record", [False, True])
+@pytest.mark.parametrize(("odd_ids", "waiting", "dead"), [({"after-a"}, 0, 1), ({"after-a", "after-b"}, 2, 0)])
+def test_an_unknown_error_in_a_follow_up_is_a_refusal_only_if_another_is_sent(odd_ids, waiting, dead, has_record):
+    broker = Whimsical(f"memory://{uuid.uuid4().hex}", {"lease_s": 300.0})
+    broker.open()
+    broker.odd_ids = odd_ids
+    broker.publish([Message(name, "t", "q", b"{}", b"[]") for name in ("a", "b")])
+    left = [
+        Settlement(
+            one.receipt,
+            Ack(),
+            (Record(one.message.id, "SUCCESS", b"{}", 60.0),) if has_record else (),
+            (Message(f"after-{one.message.id}", "t", "next", b"{}", b"[]"),),
+        )
+        for one in broker.take(["q"], 2, 0.0)
+    ]
+    committer = Committer(broker, None, lambda *_, **__: None)
+
+    for _ in range(30):
+        left = committer.commit(left, None).left
+    assert left, "a short error fails nothing"
+    for _ in range(40):
+        left = committer.commit(left, None).left
+
+    assert (len(left), broker.admin.depth(["q"])[0].dead) == (waiting, dead)
+    broker.close()
 
 
 def test_large_messages_are_taken_a_few_at_a_time_until_small_ones_follow(broker, link):
