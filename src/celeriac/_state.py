@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, cast
 
+from celeriac._core.model.advice.tolerance import note_apps
 from celeriac._core.model.runs.context import get_current_run, get_worker_run
 
 if TYPE_CHECKING:
@@ -41,6 +42,7 @@ def get_current_app() -> Celeriac:
     if app is None:
         assert _default_app_factory is not None
         app = _default_app = _default_app_factory()
+        _note_apps()  # only now is it marked as the fallback
     return app
 
 
@@ -102,8 +104,15 @@ def unset_current(app: Celeriac) -> None:
 def register_app(app: Celeriac) -> None:
     """Register a new app so that it receives all present and future shared tasks."""
     _apps.add(app)
+    _note_apps()
     for callback in tuple(_app_callbacks):
         callback(app)
+
+
+def _note_apps() -> None:
+    """Update `follows_celery`. The fallback app does not count, because any library's use of `current_app` creates it."""
+    created = [app._celeriac for app in list(_apps) if not app._celeriac.is_fallback]
+    note_apps(are_all_native=bool(created) and not any(app.follows_celery for app in created))
 
 
 def register_app_callback(callback: Callable[[Celeriac], object]) -> None:

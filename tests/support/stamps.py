@@ -12,5 +12,5 @@ import pytest
 def stamps_can_be_revoked() -> Iterator[None]:
     """Let this process send ``revoke_by_stamped_headers``, as the compatibility package does. Also a decorator."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("celeriac._core.control.commands.follows_celery", lambda: True)
+        patch.setattr("celeriac._core.control.commands.is_tolerant", lambda: True)
         yield

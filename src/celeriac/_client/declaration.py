@@ -4,7 +4,7 @@ The decorator, `register_task`, `task_annotations` and assignments all set attri
 `explicit_option` is the one function that reads them.
 
 An *added* option is one that Celeriac has and Celery lacks, such as `limit_by`. A program that was written for Celery
-may already use such a name for an attribute of its own. While the compatibility package is in use (`follows_celery`),
+may already use such a name for an attribute of its own. While the compatibility package is in use (`is_tolerant`),
 an attribute therefore counts as an added option only if its value is valid for that option.
 """
 
@@ -17,7 +17,7 @@ from typing import Any
 from celeriac._client.limits import has_limit
 from celeriac._client.protocols import TaskLike
 from celeriac._core.limits.definitions import check_concurrency, key_arguments
-from celeriac._core.model.advice.tolerance import follows_celery, refuse_or_warn
+from celeriac._core.model.advice.tolerance import is_tolerant, refuse_or_warn
 from celeriac._core.model.calls.introspection import is_plain_data
 from celeriac._core.model.calls.options import ADDED_OPTIONS, OPTIONS
 from celeriac._core.rules.durations import seconds_of
@@ -28,18 +28,23 @@ from celeriac._settings.pools import check_task_pool
 def explicit_option(task: TaskLike, name: str) -> Any:
     """Return an option set on the task or its classes, or None, without falling back to the settings.
 
-    A program for Celery may use the name of an option that Celery lacks. So with the compatibility package, a method,
-    a property or an invalid value is not that option, and is not evaluated.
+    A program for Celery may use the name of an option that Celery lacks. So with the compatibility package, an
+    invalid value is not that option. In an app of its class, neither is a method or a property, which is not evaluated.
     """
-    if name not in ADDED_OPTIONS or not follows_celery():
-        try:
-            return object.__getattribute__(task, name)
-        except AttributeError:
-            return None
+    if name not in ADDED_OPTIONS or not is_tolerant():
+        return _attribute(task, name)
+
     value = inspect.getattr_static(task, name, None)
-    if value is None or not is_plain_data(value) or _error_of(task, name, value):
+    if value is not None and not is_plain_data(value):
+        value = None if task.app._celeriac.follows_celery else _attribute(task, name)
+    return None if value is None or _error_of(task, name, value) else value
+
+
+def _attribute(task: TaskLike, name: str) -> Any:
+    try:
+        return object.__getattribute__(task, name)
+    except AttributeError:
         return None
-    return value
 
 
 def is_own_option(task: TaskLike, name: str) -> bool:

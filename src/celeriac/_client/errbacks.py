@@ -10,7 +10,6 @@ from typing import Any
 from celeriac._client.declaration import is_own_option
 from celeriac._client.own_message import celery_options, options_needing_message
 from celeriac._client.protocols import AppLike, TaskLike
-from celeriac._core.model.advice.tolerance import follows_celery
 from celeriac._core.model.calls.introspection import signature_of
 from celeriac._core.model.workflows.canvas import Leaf
 
@@ -19,7 +18,7 @@ _POSITIONAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 def takes_errors(task: TaskLike, errback: Leaf) -> bool:
     """Return whether an error callback is called in place. An immutable one takes no error, so only Celery does that."""
-    if errback.immutable and (not follows_celery() or options_needing_message(task)):
+    if errback.immutable and (not task.app._celeriac.follows_celery or options_needing_message(task)):
         return False
     return _fits_call_in_place(task.run, errback)
 

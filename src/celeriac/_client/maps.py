@@ -20,7 +20,7 @@ from celeriac._client.declaration import explicit_option
 from celeriac._client.options import resolve_options_by_name
 from celeriac._client.own_message import celery_options, native_options, options_needing_message
 from celeriac._client.protocols import AppLike, TaskLike
-from celeriac._core.model.advice.tolerance import follows_celery, warn_no_effect
+from celeriac._core.model.advice.tolerance import warn_no_effect
 from celeriac._core.model.calls.options import MAP_DEFAULTS
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS, ServedTask
@@ -72,7 +72,7 @@ def map_options(
     is_expanded = task is not None and expands(task)
     if task is not None and not is_expanded:
         _warn_of_unused_options(task)
-    if follows_celery() and not is_expanded:
+    if app._celeriac.follows_celery and not is_expanded:
         return _routed_as_in_celery(app, kwargs, options)
 
     inherited = inherited_options(app, kwargs)
@@ -94,7 +94,7 @@ def inherited_options(app: AppLike, kwargs: Mapping[str, Any]) -> dict[str, Any]
         return {}
 
     is_expanded = expands(task)
-    if follows_celery() and not is_expanded:
+    if app._celeriac.follows_celery and not is_expanded:
         return {}
 
     options = {name: value for name in MAP_DEFAULTS if (value := explicit_option(task, name)) is not None}
@@ -181,7 +181,7 @@ def routed_as(
 
 def _warn_of_unused_options(task: TaskLike) -> None:
     unused = celery_options(task)
-    if follows_celery():
+    if task.app._celeriac.follows_celery:
         unused += [name for name in _TIME_LIMITS if explicit_option(task, name)]
     if explicit_option(task, "acks_late") is False and task.app.conf["task_acks_late"] is not False:
         unused.append("acks_late=False")

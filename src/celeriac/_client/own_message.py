@@ -5,13 +5,12 @@ from __future__ import annotations
 from celeriac._client.declaration import explicit_option
 from celeriac._client.protocols import TaskLike
 from celeriac._core.limits.definitions import rate_interval_s
-from celeriac._core.model.advice.tolerance import follows_celery
 from celeriac._core.model.calls.policy import TaskLimits
 
 
 def options_needing_message(task: TaskLike) -> list[str]:
     """Return the options for whose sake a task is sent where it could be called: in a map, or as an error callback."""
-    if follows_celery():
+    if task.app._celeriac.follows_celery:
         return native_options(task)
     return native_options(task) + celery_options(task)
 

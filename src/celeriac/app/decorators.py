@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, overload
 
-from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.advice.tolerance import is_tolerant
 from celeriac._core.model.errors import DuplicateTaskNameWarning
 from celeriac._features.batches.task import batch_decorator
 from celeriac._state import Proxy, get_current_app, register_app_callback
@@ -187,7 +187,7 @@ def shared_task(*args: Any, **options: Any) -> Any:
     """
     if len(args) > 1 or (args and not callable(args[0])):
         raise TypeError("@shared_task takes keyword arguments only, as in @shared_task(name='add')")
-    if not follows_celery():  # otherwise each app checks them, against its own class of tasks
+    if not is_tolerant():  # otherwise each app checks them, against its own class of tasks
         check_task_options(options)
     if "django.core.checks" in sys.modules:
         importlib.import_module("celeriac.app.django_checks")  # the project may never import its app

@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from typing import Any, Literal
 
 from celeriac._client.named_limits import INSTEAD_OF_BURST, Limit
-from celeriac._core.model.advice.tolerance import follows_celery, warn_no_effect
+from celeriac._core.model.advice.tolerance import is_tolerant, warn_no_effect
 from celeriac._core.model.calls.options import TASK_OPTIONS
 from celeriac._core.model.errors import UnknownOption
 from celeriac._core.model.message import Priority
@@ -122,7 +122,7 @@ def would_hide_method(base: type, name: str, value: object) -> bool:
 
 def refuse_timeout(name: str, place: str) -> None:
     """Raise UnknownOption if an option without effect is ``timeout``, which would leave a task without any time limit."""
-    if name == "timeout" and not follows_celery():
+    if name == "timeout" and not is_tolerant():
         raise UnknownOption(
             f"{place}: there is no option 'timeout'; to limit a run, write time_limit=SECONDS. "
             "If it is an attribute of your own, declare it in the task's base class"
@@ -137,7 +137,7 @@ def warn_of_task_options(task_name: str, base: type, body: Callable[..., Any], o
 
 
 def _advice_on_task_option(name: str) -> str:
-    if name == "burst" and not follows_celery():  # add-ons for Celery may have such an option
+    if name == "burst" and not is_tolerant():  # add-ons for Celery may have such an option
         return INSTEAD_OF_BURST
     return advice_on_name(name, TASK_OPTIONS)
 
@@ -153,7 +153,7 @@ def find_ineffective_task_options(
     code = getattr(inspect.unwrap(body), "__code__", None)
     read = getattr(code, "co_names", ())
     own_classes = [cls for cls in base.__mro__ if cls.__module__.partition(".")[0] not in _LIBRARY]
-    has_own_base = follows_celery() and bool(own_classes)
+    has_own_base = is_tolerant() and bool(own_classes)
 
     # First come Celery's options that have no effect here, whether they are given as options or set in a base class.
     for name, advice in _WITHOUT_EFFECT.items():

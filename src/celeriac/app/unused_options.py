@@ -11,7 +11,7 @@ import inspect
 import warnings
 from typing import Any
 
-from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.advice.tolerance import is_tolerant
 from celeriac._core.model.errors import NoEffectWarning
 from celeriac._core.model.runs.context import get_worker_run
 
@@ -35,7 +35,7 @@ def warn_of_unused_backoff(task: Any) -> None:
 
     A program for Celery may treat warnings as errors, so it gets none. Nor does a worker, which has logged the text.
     """
-    if follows_celery() or get_worker_run() is not None or not has_unused_backoff(task):
+    if is_tolerant() or get_worker_run() is not None or not has_unused_backoff(task):
         return
     code = getattr(inspect.unwrap(task.run), "__code__", None)
     if code is not None:

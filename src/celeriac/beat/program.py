@@ -15,7 +15,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from celeriac._core.logs.setup import LogOptions, file_pattern_in, report_fatal_error, setup_logs
-from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.advice.tolerance import is_tolerant
 from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.runtime.restart import restart_process
@@ -165,7 +165,7 @@ class EmbeddedBeat:
     def __init__(self, app: Celeriac, schedule_filename: str | None = None, scheduler_cls: Any = None) -> None:
         app.now()  # raises for an unknown time zone, for which the scheduler's process would be restarted without end
         scheduler_class(scheduler_cls or app.conf["beat_scheduler"])  # raises now, for the same reason
-        if not follows_celery():  # for such a program nothing is refused, so its entries are not loaded early
+        if not is_tolerant():  # for such a program nothing is refused, so its entries are not loaded early
             check_declared_entries(app)
         self._new_service = partial(Service, app, None, schedule_filename, scheduler_cls)
         self.service = self._new_service()

@@ -27,7 +27,6 @@ from celeriac._client.overrides import with_signatures
 from celeriac._client.producer import BatchBlock
 from celeriac._client.protocols import AppLike
 from celeriac._core.execution.chords import header_of
-from celeriac._core.model.advice.tolerance import follows_celery
 from celeriac._core.model.errors import CeleriacWarning, EncodeError
 from celeriac._core.model.ids import as_text
 from celeriac._core.model.marks.cancel_scope import CancelScope
@@ -198,7 +197,7 @@ def new_cancel_scope(app: AppLike, frozen: Expression) -> str | None:
     The header names the id of the workflow's result, so that revoking this id revokes all the steps. Celery revokes
     only the task with that id, so a program that is written for Celery gets None.
     """
-    if follows_celery():
+    if app._celeriac.follows_celery:
         return None
     return CancelScope(app._celeriac.times.wall(), (result_id(frozen),)).encode()
 

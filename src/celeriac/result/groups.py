@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, cast
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.advice.tolerance import follows_celery
 from celeriac._core.model.ports import Backend
 from celeriac._core.wire.records import SAVED_GROUP, RecordHead, encode_group
 from celeriac._settings.serializers import result_serializer
@@ -51,7 +50,7 @@ class GroupResult(ResultSet[R_co]):
         written for Celery, the messages do not name it, and the id is left out.
         """
         ids = super()._ids_to_revoke()
-        return ids if self.id is None or follows_celery() else [*ids, self.id]
+        return ids if self.id is None or self.app._celeriac.follows_celery else [*ids, self.id]
 
     def save(self, backend: ResultStore | None = None) -> GroupResult[R_co]:
         """Store the ids and order of the members in the result backend, for `restore`.

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta, timezone, tzinfo
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Union, cast
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.advice.tolerance import is_tolerant
 from celeriac._core.rules.schedule import cron
 from celeriac._core.rules.schedule.cron import CronSpec, ParseException
 from celeriac._core.rules.schedule.interval import next_multiple, next_rounded
@@ -281,7 +281,7 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's public name
             raise ValueError(f"day_of_month={day_of_month!r} does not exist in month_of_year={month_of_year!r}")
         super().__init__(**kwargs)
         # A program that is written for Celery keeps running. Its workers and ``celeriac doctor`` report the mistake.
-        if not follows_celery() and (mistake := describe_missing_minute(self)):
+        if not is_tolerant() and (mistake := describe_missing_minute(self)):
             raise ValueError(f"crontab(hour={self._orig_hour!r}) {mistake}")
 
     @classmethod
@@ -362,7 +362,7 @@ def _is_ambiguous(line: str) -> bool:
 
 def refuse_ambiguous_line(line: str) -> None:
     """Raise ValueError for a cron line with both a day and a weekday, except in a program for Celery."""
-    if follows_celery() or not _is_ambiguous(line):
+    if is_tolerant() or not _is_ambiguous(line):
         return
     minute, hour, day, month, weekday = line.split()
     raise ValueError(

@@ -323,7 +323,7 @@ def revoke_stamps(side, headers, destination):
     if not type(control).__module__.startswith("celeriac."):
         return command(side, "revoke_by_stamped_headers", {"headers": headers}, destination)
 
-    with mock.patch("celeriac._core.control.commands.follows_celery", return_value=True):
+    with mock.patch("celeriac._core.control.commands.is_tolerant", return_value=True):
         return command(side, "revoke_by_stamped_headers", {"headers": headers}, destination)
 
 

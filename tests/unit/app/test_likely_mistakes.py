@@ -122,7 +122,7 @@ def test_a_review_finds_a_receiver_that_was_connected_too_late(app, name, fix):
 
 def entry(**fields):
     # Only a program for Celery can make a crontab that lacks its minute.
-    with mock.patch("celeriac.schedules.follows_celery", return_value=True):
+    with mock.patch("celeriac.schedules.is_tolerant", return_value=True):
         return {"beat_schedule": {"report": {"task": "shop.echo", "schedule": crontab(**fields)}}}
 
 

@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
-from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.advice.tolerance import is_tolerant
 
 Kind = Literal["inspect", "control"]
 """The kind of a command: `inspect` commands only read, and `control` commands change something."""
@@ -347,7 +347,7 @@ def check_can_send(name: str) -> None:
     Raises:
         NotImplementedError: The command is refused. The message names revocation by id.
     """
-    if name == "revoke_by_stamped_headers" and not follows_celery():
+    if name == "revoke_by_stamped_headers" and not is_tolerant():
         raise NotImplementedError(
             f"{name} is refused, because workers forget it when they restart, and then run the revoked tasks. {_BY_ID}"
         )

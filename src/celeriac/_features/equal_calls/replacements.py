@@ -27,7 +27,6 @@ from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.control.revocation import make_due
-from celeriac._core.model.advice.tolerance import follows_celery
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.marks.cancel_scope import revocable_ids, scope_of
 from celeriac._core.model.marks.durable import COPY_BYTES
@@ -196,7 +195,7 @@ class WatchedReplacement:
         broker = self._app._celeriac.producer.broker()
         can_ask_workers = broker.bus is not None and self._app.conf["worker_enable_remote_control"]
         # Under Celery's rules, a revocation reaches only the last task of a replacement, and the others go on.
-        if follows_celery() or not (broker.facts.admin_sees_all or can_ask_workers):
+        if self._app._celeriac.follows_celery or not (broker.facts.admin_sees_all or can_ask_workers):
             return False
 
         with suppress(CeleriacError):  # a later reader looks again

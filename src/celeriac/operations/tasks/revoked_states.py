@@ -11,7 +11,6 @@ from celeriac._client.control import ask_for_unacked_ids
 from celeriac._client.protocols import AppLike
 from celeriac._client.results import ResultConsumer
 from celeriac._core.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
-from celeriac._core.model.advice.tolerance import follows_celery
 from celeriac._core.model.errors import CeleriacError, TaskRevokedError
 from celeriac._core.model.ports import Backend, Broker
 from celeriac._core.model.states import READY_STATES, REVOKED
@@ -82,7 +81,7 @@ def _busy_ids(app: AppLike, broker: Broker, ids: Sequence[str]) -> set[str]:
         busy_ids |= unfinished_ancestors(app, ids)
 
     # A program that is written for Celery expects REVOKED at once, even for a running task.
-    if not follows_celery() and acknowledges_early(app):
+    if not app._celeriac.follows_celery and acknowledges_early(app):
         busy_ids |= ask_for_unacked_ids(app, broker, _REPLY_WAIT_S)
     return busy_ids
 

@@ -441,7 +441,7 @@ def check_stamps_are_revoked_with_the_commit():
     for block, commits in {transaction.atomic: True, rolled_back: False}.items():
         customer = new_id()
         with pytest.MonkeyPatch.context() as patch, block():
-            patch.setattr("celeriac._core.control.commands.follows_celery", lambda: True)
+            patch.setattr("celeriac._core.control.commands.is_tolerant", lambda: True)
             app.control.revoke_by_stamped_headers({"customer": customer}, timeout=WAIT_S)
         call = join.s("ab")
         call.stamp(customer=customer)

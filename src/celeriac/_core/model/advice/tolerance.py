@@ -1,11 +1,12 @@
-"""The switch that makes a process follow Celery, and the handling of mistakes and of options without effect.
+"""The switches that make a process follow Celery, and the handling of mistakes and of options without effect.
 
-Where Celeriac's own rule could break a program that is written for Celery, the code asks `follows_celery`. Importing the
-compatibility package turns that on for the whole process, because signatures, results and options need not belong to an
-app. Such a process also warns of the mistakes that Celeriac refuses and Celery lets pass, such as a misspelled option.
+Any library may import the compatibility package, as django-celery-results does. That must not change what an app of
+the class `Celeriac` does. So there are three questions:
 
-How a task is called and run is decided by its app instead (`AppInternals.follows_celery`). An app of the class `Celeriac`
-must not lose the types of its arguments because some library has imported ``celery``.
+- Is a mistake only warned of, such as a misspelled option? `is_tolerant` holds for the whole process once the package
+  is imported, because the library's own tasks and schedules are written for Celery.
+- How is a task called, run or revoked? Its app decides (`AppInternals.follows_celery`).
+- Which rule applies where no app is at hand, as in building a canvas? `follows_celery` answers for all apps of the process.
 """
 
 from __future__ import annotations
@@ -39,10 +40,11 @@ class Converter(Protocol):
 
 
 _converter: Converter | None = None
+_has_only_native_apps = False
 
 
 def follow_celery(converter: Converter) -> None:
-    """Make this process follow Celery's rules. The ``celery`` compatibility package calls this."""
+    """Make this process accept what Celery accepts. The ``celery`` compatibility package calls this."""
     global _converter
     _converter = converter
 
@@ -52,9 +54,20 @@ def get_converter() -> Converter | None:
     return _converter
 
 
-def follows_celery() -> bool:
+def is_tolerant() -> bool:
     """Return whether the compatibility package has been imported."""
     return _converter is not None
+
+
+def note_apps(*, are_all_native: bool) -> None:
+    """Note whether the program has created apps, and none of them with the compatibility package's class."""
+    global _has_only_native_apps
+    _has_only_native_apps = are_all_native
+
+
+def follows_celery() -> bool:
+    """Return whether the compatibility package has been imported, unless the program has only native apps."""
+    return _converter is not None and not _has_only_native_apps
 
 
 def convert_or_raise(name: str, value: Any, error: Exception) -> Any:
