@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import socket
 import socketserver
 import sqlite3
@@ -74,7 +76,7 @@ class Deployment:
         environment["CELERY_RESULT_BACKEND"] = self._result_url(request, stack)
         if store in ("postgres", "redis"):
             environment["CELERY_BROKER_URL"] = environment["CELERY_RESULT_BACKEND"]
-        elif store in ("django-db", "django-db-by-name"):
+        elif store in ("django-db", "django-db-by-name", "django-db-slow", "django-db-native"):
             # With a broker that Celery can use too, chords are counted in Django's database.
             environment["CELERY_BROKER_URL"] = request.getfixturevalue("redis_url")
 
@@ -243,20 +245,31 @@ def test_a_short_error_for_all_members_of_a_chord_is_waited_out_and_holds_no_slo
     site.fail("")
 
     site.await_end([*HELD, "body"], dead=0)
-    assert site.project.run("python", "-c", "from jobs import *; print(echo.AsyncResult('body').get())").strip() == str([None] * 3)
+    assert site.project.run("python", "-c", "from jobs import *; print(echo.AsyncResult('body').get())").strip() == str(
+        [None] * 3
+    )
 
 
-@on_stores("django-db-native")
+@on_stores(proof=("django-db-native",))
 def test_revoking_a_chord_of_a_native_app_reaches_its_members_although_the_backend_imports_celery(site):
     program = """if True:
         from celeriac import chord
         assert app.backend and "celery" in sys.modules
-        result = chord(work.si().set(countdown=3) for _ in range(3))(work.si())
+        result = chord(work.si() for _ in range(3))(work.si())
         result.revoke()
     """
+    os.kill(site.node, signal.SIGSTOP)
     site.project.run("python", "-c", f"from jobs import *\n{program}")
+    os.kill(site.node, signal.SIGCONT)
     eventually(lambda: site.worker.output().count("revoked") >= 3 or site.runs(), WAIT_S)
     assert not site.runs()
+
+
+@on_stores(proof=("django-db-slow",))
+def test_slow_counting_does_not_use_up_the_time_limit_of_a_batch(site):
+    program = "from celery import chord; print(chord(double.s(n) for n in range(12))(echo.s()).get(timeout=90))"
+    assert site.project.run("python", "-c", f"from jobs import *; {program}").strip() == str(list(range(0, 24, 2)))
+    assert "time limit" not in site.worker.output()
 
 
 @on_stores(proof=("django-db-known-ids",))

@@ -182,7 +182,9 @@ class DjangoChords(ChordStore):
             return None
 
         counter.delete()
-        self._write_progress(part.group_id, _Progress(completed_by=part.task_id, header=header, unstored=progress.unstored))
+        self._write_progress(
+            part.group_id, _Progress(completed_by=part.task_id, header=header, unstored=progress.unstored)
+        )
         return self._completed(header, entries)
 
     def _keep_result(self, part: HeaderResult, progress: _Progress, *, stores_result: bool) -> None:

@@ -43,7 +43,7 @@ from celeriac._core.runtime.event_loop import process_loop
 from celeriac._core.system.channels import add_reader
 from celeriac._core.system.fork import after_fork
 from celeriac._core.system.signals import set_handler, signal_main_thread
-from celeriac._core.wire.ipc import InterruptFrame, JobFrame, ReadyFrame, RecordFrame, ReturnedFrame
+from celeriac._core.wire.ipc import CountingFrame, InterruptFrame, JobFrame, ReadyFrame, RecordFrame, ReturnedFrame
 
 
 class AsyncJobRunner(JobRunner, Protocol):
@@ -51,6 +51,8 @@ class AsyncJobRunner(JobRunner, Protocol):
 
     on_loop: InterruptibleCoroutine | None
     """The coroutine that runs the current job. The host sets it."""
+    on_counting: Callable[[], object] | None
+    """Tells the node that the current job's batch has ended, and that it is counted in its chord. The host sets it."""
     run: Run | None
 
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
@@ -370,6 +372,7 @@ class AsyncioHost:
         loop_slot = LoopSlot(record)
         waits = self._registry.waits
         loop_slot.runner = self._factory.make_runner(None, lambda: waits.of(loop_slot.seq))
+        loop_slot.runner.on_counting = lambda: self._channel.send_frame(CountingFrame(loop_slot.seq))
         return loop_slot
 
     async def _run_job(self, loop_slot: LoopSlot) -> None:

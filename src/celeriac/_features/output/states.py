@@ -63,7 +63,7 @@ def update_state(task: TaskLike, state: CustomState) -> None:
 
 def _keeps_celerys_rules(run: Run) -> bool:
     """Return whether this is a task of the compatibility package that Celery could run too."""
-    if not run.task.app._celeriac.follows_celery or run.durable is not None or run.task._celeriac.runs_on_loop:
+    if not run.task._celeriac.follows_celery or run.durable is not None or run.task._celeriac.runs_on_loop:
         return False
     # A task that a durable task has sent with `durable.call` has a caller, and follows our rules.
     return output_of(run).caller is None

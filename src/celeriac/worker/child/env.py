@@ -141,6 +141,7 @@ class ExecutionSlot:
         "job",
         "log",
         "may_stay",
+        "on_counting",
         "on_loop",
         "revoked_ancestors",
         "run",
@@ -159,6 +160,8 @@ class ExecutionSlot:
         self.env = env
         self.shield = shield
         self.waiting = waiting
+        self.on_counting: Callable[[], object] | None = None
+        """See `AsyncJobRunner.on_counting`."""
         self.run_coroutine = CoroutineRunner(shield)
 
         self.early: BaseException | None = None

@@ -54,6 +54,7 @@ from celeriac._core.pools.spawner import Exited, Signalled, Spawned
 from celeriac._core.runtime.throttle import LogThrottle
 from celeriac._core.system.processes import EXIT_UNAVAILABLE
 from celeriac._core.wire.ipc import (
+    CountingFrame,
     DoneFrame,
     FromChild,
     JobFrame,
@@ -523,6 +524,8 @@ class Node:
             events.append(ev.JobWaiting(child, frame.seq))
         elif isinstance(frame, ResumedFrame):
             events.append(ev.JobResumed(child, frame.seq))
+        elif isinstance(frame, CountingFrame):
+            events.append(ev.JobCounting(child, frame.seq))
         elif isinstance(frame, LoopBlockedFrame):
             if self._blocked_warnings[frame.task].allow(self._clock.monotonic()):
                 warn_of_blocked_loop(frame)

@@ -25,6 +25,8 @@ if STORE.startswith("django"):
     def check_row(instance, **_):
         if STORE == "django-db-by-name" and not instance.task_id.startswith(("good", "held")):
             return  # as for the rows of other tasks
+        if STORE == "django-db-slow" and instance.status == "SUCCESS":
+            time.sleep(1)
         strike(instance.task_id)
         if STORE == "django-db-known-ids" and not instance.task_id.startswith(("good", "held", "bad")):
             raise Whim("there is no such order")
@@ -53,6 +55,13 @@ def end_last(self):
     while ChordCounter.objects.get(group_id=self.request.group).count > 1:
         time.sleep(0.05)
     note_run(self)
+
+
+if STORE == "django-db-slow":
+
+    @app.batch_task(name="double", size=12, wait=0.5, time_limit=0.5)
+    def double(numbers):
+        return [2 * number for number in numbers]
 
 
 @app.task(name="echo")
