@@ -19,7 +19,7 @@ from support.paths import ROOT, SHIM_PYTHON
 PACKAGES = (PACKAGE, ROOT / "src" / "celeriac_pytest", ROOT / "shim" / "src" / "celery")
 
 NOT_FOREIGN = {
-    "": "_app _celeriac _has_no_run _refuse_late_content _relay_signal _reselect_queues dump_result on_started",
+    "": "_app _celeriac _has_no_run _refuse_late_content _relay_signal _reselect_queues dump_result on_counting on_started",
     "_settings/__init__.py": "_shown",
     "_state.py": "_resolve",
     "adapters/": "_deleted _doc _etag _id _id_sequence _primary_term _rev _scroll_id _seq_no _source _x",

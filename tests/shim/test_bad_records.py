@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import socket
 import socketserver
 import sqlite3
@@ -255,12 +253,11 @@ def test_revoking_a_chord_of_a_native_app_reaches_its_members_although_the_backe
     program = """if True:
         from celeriac import chord
         assert app.backend and "celery" in sys.modules
-        result = chord(work.si() for _ in range(3))(work.si())
+        result = chord(work.si().set(queue="later") for _ in range(3))(work.si())
         result.revoke()
+        app.control.add_consumer("later")
     """
-    os.kill(site.node, signal.SIGSTOP)
     site.project.run("python", "-c", f"from jobs import *\n{program}")
-    os.kill(site.node, signal.SIGCONT)
     eventually(lambda: site.worker.output().count("revoked") >= 3 or site.runs(), WAIT_S)
     assert not site.runs()
 
