@@ -39,6 +39,33 @@ def soon(items):
     return results
 
 
+def note_or_die(items):
+    if "die" in items:
+        os.kill(os.getpid(), signal.SIGKILL)
+    for item in items:
+        note(item)
+    return items
+
+
+@app.batch_task(size=3, wait=60)
+def slowly(items):
+    if "a" in items:
+        wait_for_file("go")
+    return note_or_die(items)
+
+
+@app.batch_task(size=3, wait=60)
+async def slowly_later(items):
+    if "a" in items:
+        await asyncio.to_thread(wait_for_file, "go")
+    return note_or_die(items)
+
+
+def wait_for_file(name):
+    while not Path(name).exists():
+        time.sleep(0.01)
+
+
 @app.batch_task(size=3, wait=60)
 def timed(items):
     began_at = time.monotonic()

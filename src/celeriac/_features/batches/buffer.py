@@ -30,6 +30,8 @@ _POLL_S = 0.2
 """How often a buffer with messages checks whether the worker is shutting down."""
 _UNWIND_S = 1.0
 """How long a body may go on after its hard time limit before it is left behind."""
+_REPORT_S = 0.5
+"""How long a batch waits for the items of the previous one to report their outcomes. Only slow hooks take that long."""
 _NO_SHARE = Usage(runs=1, cpu_s=0.0, batch_size=1)
 """What a call has used if it is interrupted before its batch ends."""
 
@@ -113,6 +115,8 @@ class _Member(NamedTuple):
     item: Any
     due_at: float
     """When it stops waiting for more items, by the clock of the event loop."""
+    job: asyncio.Task[Any] | None
+    """The asyncio task that runs the message. It ends once it has handed the outcome over for the node."""
 
 
 class BatchBuffer:
@@ -132,6 +136,8 @@ class BatchBuffer:
         """The items that are in no batch yet, oldest first, each under the future that gets its outcome."""
         self._running: dict[asyncio.Future[Any], _Member] = {}
         """The items of the running batch, without those whose coroutines were interrupted."""
+        self._reporting: list[asyncio.Task[Any]] = []
+        """The jobs of the last batch, which the next one waits for."""
         self._due_at = inf
         """The earliest `due_at` among the waiting items, at which a batch runs even if it is not full."""
         self._changed = asyncio.Event()
@@ -157,7 +163,7 @@ class BatchBuffer:
         run.batch_usage = _NO_SHARE
         done = loop.create_future()
         due_at = loop.time() + wait_s
-        self._waiting[done] = _Member(run, item, due_at)
+        self._waiting[done] = _Member(run, item, due_at, asyncio.current_task())
 
         if due_at < self._due_at or len(self._waiting) == self._size:
             self._due_at = min(self._due_at, due_at)
@@ -193,6 +199,12 @@ class BatchBuffer:
                 timer.cancel()
                 continue
 
+            # The next body may crash the process. A finished item whose outcome was still here would then run again.
+            if self._reporting:
+                await asyncio.wait(self._reporting, timeout=_REPORT_S)
+                self._reporting = []
+                continue
+
             members = {done: self._waiting.pop(done) for done in [*islice(self._waiting, self._size)]}
             self._due_at = min((member.due_at for member in self._waiting.values()), default=inf)
             members = {done: member for done, member in members.items() if not done.cancelled()}
@@ -200,6 +212,7 @@ class BatchBuffer:
             if members:
                 self._running = dict(members)
                 returned = await self._run_measured([*members.values()])
+                self._reporting = [member.job for member in self._running.values() if member.job is not None]
                 self._running = {}
                 for done, outcome in zip(members, outcomes_of(self._task.name, len(members), returned), strict=True):
                     if not done.done():

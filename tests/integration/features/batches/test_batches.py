@@ -110,6 +110,19 @@ def test_an_item_that_crashes_the_process_is_buried_alone(jobs):
 
 
 @pytest.mark.never_rerun
+@pytest.mark.parametrize("store", ["sqlite", pytest.param("rabbit", marks=proof)])
+@pytest.mark.parametrize("name", ["slowly", pytest.param("slowly_later", marks=proof)])
+def test_a_finished_batch_is_not_repeated_when_the_next_one_crashes_the_process(jobs, tmp_path, name):
+    results = send(getattr(jobs, name), ["a", "b", "c", "die", "e", "f"])
+    jobs.start()
+    wait_until_held(jobs, 6)
+    (tmp_path / "go").touch()
+
+    values(results)
+    assert sorted(lines(tmp_path / "notes")) == ["a", "b", "c", "e", "f"]
+
+
+@pytest.mark.never_rerun
 def test_last_attempts_run_in_the_process_that_goes_on_to_run_batches(jobs, tmp_path):
     results = send(jobs.full, ["a", "die", "c"])
     jobs.start()
