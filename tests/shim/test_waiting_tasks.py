@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import warnings
 from contextlib import closing
 
 import pytest
 
+from celeriac.exceptions import CeleriacWarning
 from support.paths import SHIM_PYTHON
 from support.processes import run_python
 from support.waiting import WAIT_S, eventually
@@ -31,6 +33,13 @@ def busy():
 def note(text, password=None):
     with open("notes", "a") as file:
         print(text, file=file)
+
+@app.task(bind=True)
+def tell_delivery(self):
+    note(f"{self.request.attempt} {self.request.delivery_info['redelivered']}")
+
+if "ACKS_LATE" in os.environ:
+    app.conf.update(task_acks_late=os.environ["ACKS_LATE"] == "True", task_crash_limit=1)
 """
 ASK_RESERVED = """
 import json, jobs
@@ -137,12 +146,35 @@ def test_tasks_that_rabbitmq_has_pushed_to_a_busy_worker_are_listed(site):
 
 @pytest.mark.clean_store("the queues must not exist as classic ones")
 @pytest.mark.parametrize("site", ["rabbit"], indirect=True)
-def test_a_quorum_queue_is_not_read_and_the_worker_says_what_to_set(site):
+def test_a_quorum_queue_is_not_read_and_the_caller_is_told_what_to_set(site):
     site.environment["QUEUE_TYPE"] = "quorum"
     site.app.conf.task_default_queue_type = "quorum"
     worker = start_busy(site)
-    send_notes(site, 3)
+    ids = send_notes(site, 3)
 
-    reserved(site)
-    reserved(site)
+    for ask in (inspect(site).reserved, lambda: inspect(site).query_task(*ids)):
+        with pytest.warns(CeleriacWarning) as caught:
+            assert list(ask()) == ["w0@h"]
+        assert "misses the tasks that wait in the queues celery" in str(caught[0].message)
     assert worker.output().count("Set worker_prefetch_multiplier = 4") == 1
+
+    # An answer that is complete causes no warning.
+    with warnings.catch_warnings():
+        warnings.simplefilter("error", CeleriacWarning)
+        (running,) = inspect(site).active()["w0@h"]
+        assert running["id"] in inspect(site).query_task(running["id"])["w0@h"]
+
+
+@pytest.mark.parametrize("acks_late", [False, pytest.param(True, marks=pytest.mark.proof)])
+@pytest.mark.parametrize("site", ["rabbit"], indirect=True)
+def test_a_task_that_was_listed_often_runs_once_as_a_second_attempt(site, acks_late):
+    site.environment["ACKS_LATE"] = str(acks_late)
+    start_busy(site)
+    # The worker's own window may take the first task, which is then not read from the queue.
+    send_notes(site, 1)
+    task_id = site.app.send_task("jobs.tell_delivery").id
+    for _ in range(3):
+        assert task_id in {task["id"] for task in reserved(site)}
+
+    start(site)
+    eventually(lambda: sorted(lines(site.folder / "notes")) == ["0", "2 True"])

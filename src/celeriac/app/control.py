@@ -111,10 +111,11 @@ class Control:
 
         answers = request_replies(self._channel(connection), request, timeout, limit, on_reply)
 
-        # Workers cannot always list all delayed tasks. Warn if such a task may be missing from these answers.
-        if command in _LISTS_DELAYED or (
-            command == "query_task" and _misses_a_task(request.arguments, answers.replies)
-        ):
+        # Workers cannot always list all waiting and delayed tasks. Warn if such a task may be missing from these answers.
+        misses_a_task = command == "query_task" and _misses_a_task(request.arguments, answers.replies)
+        if misses_a_task or command != "query_task":
+            _warn_of_unread_queues(answers.replies)
+        if misses_a_task or command in _LISTS_DELAYED:
             facts = producer_for(self.app, {"connection": connection}).facts()
             _warn_of_unlisted_tasks(facts, answers.replies)
         return answers
@@ -580,7 +581,8 @@ class Inspect:
         """Return the tasks that are reserved but not started.
 
         With the compatibility package, this includes the tasks at the head of the node's queues, which a Celery worker
-        would have reserved. They have the entry ``in_queue``, and `query_task` finds them too.
+        would have reserved. They have the entry ``in_queue``, and `query_task` finds them too. If a queue cannot be
+        read, such as a quorum queue or one of SQS, the caller gets a `CeleriacWarning`.
         """
         return self._ask("reserved", **_safe_argument(safe))
 
@@ -663,6 +665,15 @@ def _misses_a_task(arguments: Mapping[str, Any], replies: Sequence[Reply]) -> bo
     asked_ids = [ids] if isinstance(ids, str) else ids
     found_ids = {task_id for reply in replies if isinstance(reply.answer, dict) for task_id in reply.answer}
     return not found_ids.issuperset(map(str, asked_ids))
+
+
+def _warn_of_unread_queues(replies: Sequence[Reply]) -> None:
+    """Warn if waiting tasks may be missing. An error would also hit monitors such as Flower, which only show the list."""
+    if queues := sorted({queue for reply in replies for queue in reply.unread_queues}):
+        warn_in_application(
+            f"This answer misses the tasks that wait in the queues {', '.join(queues):.200}, which the workers cannot "
+            "read in place. Set worker_prefetch_multiplier = 4 to have them hold and list those tasks, as in Celery."
+        )
 
 
 def _warn_of_unlisted_tasks(facts: BrokerFacts, replies: Sequence[Reply]) -> None:

@@ -110,6 +110,10 @@ class Reply(Struct, frozen=True):
     answer: Any = None
     clock: int = 0
     """The node's logical clock."""
+    unread_queues: tuple[str, ...] = ()
+    """The queues whose waiting tasks belong in the answer, but which the node cannot read. It is sent as a header, so
+    that the answer keeps the form that Celery's clients expect.
+    """
 
 
 class _Address(Struct):
@@ -229,7 +233,9 @@ def encode_reply(reply: Reply, reply_to: str, accept: Collection[str] = ACCEPT_D
     # The answer passes through msgspec's JSON before the chosen serializer encodes it. Only that first pass converts
     # unsupported values to text and refuses invalid text.
     body = msgspec.json.decode(msgspec.json.encode({reply.node: reply.answer}, enc_hook=_as_text))
-    headers = {"ticket": reply.ticket, "clock": reply.clock}
+    headers: dict[str, Any] = {"ticket": reply.ticket, "clock": reply.clock}
+    if reply.unread_queues:
+        headers["unread_queues"] = list(reply.unread_queues)
     return encode_broadcast_envelope(
         body, headers, exchange=exchange, routing_key=key, serializer=preferred_serializer(accept)
     )
@@ -247,8 +253,11 @@ def decode_reply(data: bytes, accept: Collection[str] = ACCEPT_DEFAULT) -> Reply
     clock = message.headers.get("clock")
     if not isinstance(body, dict) or len(body) != 1 or not isinstance(ticket, str):
         raise MalformedMessage("it is not a reply: expected an object with one node name and the header 'ticket'")
+
     ((node, answer),) = body.items()
-    return Reply(ticket, str(node), answer, clock if isinstance(clock, int) else 0)
+    queues = message.headers.get("unread_queues")
+    unread_queues = tuple(map(str, queues)) if isinstance(queues, list) else ()
+    return Reply(ticket, str(node), answer, clock if isinstance(clock, int) else 0, unread_queues)
 
 
 def _decode(data: bytes, accept: Collection[str], bytes_max: int | None = REQUEST_BYTES_MAX) -> BroadcastMessage:

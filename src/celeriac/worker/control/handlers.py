@@ -52,7 +52,7 @@ from celeriac._core.wire.serialization.encryption import ENCRYPTED
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.config import WorkerApp, WorkerConfig, hidden_in_worker
-from celeriac.worker.control.queued import QueueHeads
+from celeriac.worker.control.queued import LISTS_WAITING, QueueHeads
 from celeriac.worker.control.revoked import RevokedStamps, SetQueues, stamps_of
 from celeriac.worker.control.snapshot import (
     ClaimedTask,
@@ -192,6 +192,10 @@ class CommandHandlers:
     def answer(self, command: str, arguments: Arguments, snapshot: NodeSnapshot) -> Any:
         """Run a command and return its reply. Handler errors propagate; an unknown command raises KeyError."""
         return self._handlers[command](arguments, snapshot)
+
+    def unread_queues(self, command: str) -> tuple[str, ...]:
+        """Return `Reply.unread_queues` for a command that has just been answered."""
+        return self._queue_heads.unread_among(self.queues) if command in LISTS_WAITING else ()
 
     def _infos(
         self, arguments: Arguments, snapshot: NodeSnapshot, claimed_tasks: Sequence[Any]

@@ -6,6 +6,9 @@ A node leaves those messages in the broker, where any worker with a free slot ca
 package, it therefore reads them from there when it is asked, without claiming them.
 
 All nodes of a queue see the same head, so each has to list what the whole fleet would have reserved.
+
+Some queues cannot be read without harm. A quorum queue of RabbitMQ and a queue of SQS count each read as a delivery, and
+drop or move a message after some of those. The reply names such queues, and the caller warns its program.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ from celeriac.worker.control.snapshot import NodeSnapshot
 
 log = logging.getLogger("celeriac.worker")
 
+LISTS_WAITING = frozenset({"reserved", "dump_reserved", "query_task"})
+"""The commands whose answers include the heads of the queues."""
 _HEAD_MIN = 100
 """The least number of messages that are read of a queue. It allows for workers of which the broker shows nothing."""
 
@@ -37,7 +42,7 @@ class QueueHeads:
         self._broker = broker
         self._multiplier = multiplier
         self._unreadable: set[str] = set()
-        """The queues that the log has named as unreadable."""
+        """The queues whose waiting tasks an answer has missed. The log has named each once."""
 
     def read(self, queues: Sequence[str], snapshot: NodeSnapshot) -> list[PeekedMessage]:
         """Return the first ready messages of each queue, unless the node holds all that Celery would.
@@ -62,6 +67,10 @@ class QueueHeads:
         for queue in queues:
             found += self._read_queue(queue, room)
         return found
+
+    def unread_among(self, queues: Sequence[str]) -> tuple[str, ...]:
+        """Return those of the queues whose waiting tasks `read` has had to leave out."""
+        return tuple(queue for queue in queues if queue in self._unreadable)
 
     def _read_queue(self, queue: str, room: int) -> list[PeekedMessage]:
         admin = self._broker.admin

@@ -158,6 +158,7 @@ class ControlResponder(threading.Thread):
             return
 
         ends = False
+        unread_queues: tuple[str, ...] = ()
         try:
             if asked.refused:
                 raise BadArguments(f"{request.command[:_NAME_CHARS_MAX]}: {asked.refused}")
@@ -166,6 +167,7 @@ class ControlResponder(threading.Thread):
                 raise KeyError(request.command[:_NAME_CHARS_MAX])
             arguments = checked_arguments(command, request.arguments)
             answer = self._commands.answer(command.name, arguments, snapshot)
+            unread_queues = self._commands.unread_queues(command.name)
             if command.name == "stats" and self._user_code is not None:
                 answer = {**answer, **self._user_code.bootstep_info()}
             ends = command.name == "shutdown"
@@ -174,7 +176,7 @@ class ControlResponder(threading.Thread):
             self._log_failure(request, exc)
 
         try:
-            self._reply(request, answer)
+            self._reply(request, answer, unread_queues)
         finally:
             # The shutdown is requested only once, because a second request would interrupt the running tasks.
             if ends and not snapshot.stopping and not self._is_shut:
@@ -206,11 +208,11 @@ class ControlResponder(threading.Thread):
         if count:
             log.warning("%d more remote commands failed", count, extra={"action": "control_failed_more"})
 
-    def _reply(self, request: Request, answer: Any) -> None:
+    def _reply(self, request: Request, answer: Any, unread_queues: tuple[str, ...] = ()) -> None:
         if not request.reply_to:
             return
 
-        reply = Reply(request.ticket, self._node, answer, self._channel.clock.forward())
+        reply = Reply(request.ticket, self._node, answer, self._channel.clock.forward(), unread_queues)
         try:
             payload = encode_reply(reply, request.reply_to, self._channel.accept)
         except Exception as exc:  # noqa: BLE001 - the encoder meets values of the user's
