@@ -10,6 +10,7 @@ import sqlalchemy as sa
 
 from celeriac import Celeriac
 from celeriac._core.model.errors import BackendRejected
+from celeriac._core.model.ports.stores import Swap
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from support.databases import new_url
@@ -66,6 +67,34 @@ def test_a_renewal_changes_only_the_lifetimes_of_existing_keys(kind, request, tm
             None,
             b"3",
         ]
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "redis", "postgres", "mariadb"])
+def test_swaps_change_only_the_keys_that_have_their_old_values(kind, request, tmp_path):
+    url = request.getfixturevalue("redis_url") if kind == "redis" else new_url(request, kind, tmp_path)
+    with Celeriac("swaps", broker=url, backend=url) as app:
+        store = app._celeriac.state_store.open("test")
+        keys = [f"page:{name}" for name in ("same", "other", "brief", "absent", "expired")]
+        store.set_many([(keys[0], b"1"), (keys[1], b"2"), (keys[2], b"1")], 600)
+        store.set(keys[4], b"1", 0.05)
+        eventually(lambda: list(store.get_many(keys[4:])) == [None])
+
+        swaps = [Swap(key, b"1", key.encode(), 0.05 if key == "page:brief" else 600) for key in keys]
+        assert list(store.swap_many([])) == []
+        assert list(store.swap_many(swaps)) == [True, False, True, False, False]
+        eventually(lambda: list(store.get_many(keys)) == [b"page:same", b"2", None, None, None])
+
+
+def test_swaps_on_postgresql_wait_for_no_locked_key(request, tmp_path):
+    url = new_url(request, "postgres", tmp_path)
+    engine = sa.create_engine(sa.make_url(url).set(drivername="postgresql+psycopg"), poolclass=sa.NullPool)
+    with Celeriac("swaps", broker=url, backend=url) as app, engine.connect() as conn:
+        store = app._celeriac.state_store.open("test")
+        store.set_many([("page:a", b"locked"), ("page:b", b"free")], 600)
+        conn.execute(sa.text("SELECT 1 FROM celeriac.celeriac_kv WHERE data = 'locked' FOR UPDATE"))
+
+        swaps = [Swap("page:a", b"locked", b"new", 600), Swap("page:b", b"free", b"new", 600)]
+        assert store.swap_many(swaps) == [False, True]
 
 
 def test_postgresql_rounds_a_long_lifetime_up_to_a_minute(request, tmp_path):

@@ -15,6 +15,7 @@ from functools import lru_cache
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac._core.model.ports import AtomicKvStore, Broker, StateBackend
 from celeriac._core.model.ports.markers import ScopeCheck
+from celeriac._core.model.ports.stores import Swap
 from celeriac._core.model.stores.state_keys import KEY_FAMILIES, SharedBy, lasting_prefixes
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.identity import BrokerIdentity, short_digest
@@ -154,3 +155,7 @@ class ScopedKv(AtomicKvStore):
         if new is not None and key.startswith(self._lasting_prefixes):
             note_lasting(self._identity, stored_key)
         return self._kv.compare_and_set(stored_key, old, new, ttl_s)
+
+    def swap_many(self, swaps: Sequence[Swap]) -> Sequence[bool]:
+        """See `AtomicKvStore.swap_many`."""
+        return self._kv.swap_many([swap._replace(key=self._key(swap.key)) for swap in swaps])

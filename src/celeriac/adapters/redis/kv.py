@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.ports.stores import Swap
 from celeriac._core.model.stores.best_effort import is_best_effort
 from celeriac._core.model.stores.state_keys import REPORTING_FAMILIES
 from celeriac._core.runtime.batches import batched
@@ -132,6 +133,13 @@ class RedisKv(AtomicKvStore):
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
         """Set `key` to `new` if its value is `old`, and return whether it was. None means that the key is absent."""
         return bool(self._write((key,), [self._swap_command(key, old, new, ttl_s)])[0])
+
+    def swap_many(self, swaps: Sequence[Swap]) -> Sequence[bool]:
+        """Change each key that has its old value, and return whether each one was changed."""
+        replies: list[int] = []
+        for some in batched(swaps, _CHUNK):
+            replies += self._write([swap.key for swap in some], [self._swap_command(*swap) for swap in some])
+        return list(map(bool, replies))
 
     def renew_lease(self, key: str, value: bytes, ttl_s: float) -> bool:
         """Give `key` a new lifetime if it has this value, without waiting for replicas."""

@@ -9,6 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
 from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.ports.stores import Swap
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.sql.by_key import delete_rows, delete_some
@@ -46,6 +47,31 @@ that is the case for repeated updates of a key within one minute.
 _ROUNDED_ABOVE_S = 7 * 86400.0
 """Only a lifetime that is longer than this is rounded."""
 _GET = sa.select(kv.c.name, kv.c.data).where(kv.c.name == sa.any_(array_parameter(kv.c.name, "keys")), _IS_ALIVE)
+
+
+def _swap_statement() -> Any:
+    """Return PostgreSQL's statement that carries out many swaps, and returns the keys that it has changed.
+
+    It skips the rows that others have locked. If it waited for them while it holds further rows, it could deadlock.
+    """
+    arrays = (
+        array_parameter(kv.c.name, "keys"),
+        array_parameter(kv.c.data, "olds"),
+        array_parameter(kv.c.data, "news"),
+        array_parameter(kv.c.expires_at, "ttls_s"),
+    )
+    given = sa.func.unnest(*arrays).table_valued("key", "old_data", "new_data", "ttl_s").render_derived()
+    matching = (
+        sa.select(kv.c.name, given.c.new_data, given.c.ttl_s)
+        .where(kv.c.name == sa.any_(arrays[0]), kv.c.name == given.c.key, kv.c.data == given.c.old_data, _IS_ALIVE)
+        .with_for_update(of=kv, skip_locked=True)
+        .cte("matching")
+    )
+    update = kv.update().where(kv.c.name == sa.any_(arrays[0]), kv.c.name == matching.c.name)
+    return update.values(data=matching.c.new_data, expires_at=NOW + matching.c.ttl_s).returning(kv.c.name)
+
+
+_SWAP_MANY = _swap_statement()
 
 
 class SqlKv(AtomicKvStore):
@@ -107,6 +133,18 @@ class SqlKv(AtomicKvStore):
             return self._tables.write(add_on_postgresql, key, new, ttl_s, is_one_statement=True)
         return self._tables.write(compare_and_set, key, old, new, ttl_s)
 
+    def swap_many(self, swaps: Sequence[Swap]) -> Sequence[bool]:
+        """Change each key that has its old value, and return whether each one was changed."""
+        if self._family != POSTGRESQL:
+            return super().swap_many(swaps)
+        for swap in swaps:
+            check_swap(swap.key, swap.new, swap.ttl_s)
+
+        changed_keys: set[str] = set()
+        for some in batched(swaps, BATCH_ROWS):
+            changed_keys.update(self._tables.write(_swap_all, some, is_one_statement=True))
+        return [swap.key in changed_keys for swap in swaps]
+
     def set_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> None:
         """Set keys in order."""
         if self._family != POSTGRESQL:
@@ -121,6 +159,16 @@ class SqlKv(AtomicKvStore):
             check_ttl(key, ttl_s)
         for names in batched([key.encode() for key in keys], BATCH_ROWS):
             self._tables.write(_renew_all, names, ttl_s)
+
+
+def _swap_all(conn: sa.Connection, swaps: Sequence[Swap]) -> list[str]:
+    values = {
+        "keys": [swap.key.encode() for swap in swaps],
+        "olds": [swap.old for swap in swaps],
+        "news": [swap.new for swap in swaps],
+        "ttls_s": [float(swap.ttl_s) for swap in swaps],
+    }
+    return [bytes(row[0]).decode() for row in fetch(conn, _SWAP_MANY, values)]
 
 
 def _parameters(key: str, value: bytes, ttl_s: float) -> Row:

@@ -14,6 +14,7 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 
 from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.ports.stores import Swap
 from celeriac.adapters.base.kv import add_to_counter, check_entries, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.durability import is_flushed_key
@@ -116,6 +117,15 @@ class SqliteKv(AtomicKvStore):
             self._flush_for([key])
         return is_set
 
+    def swap_many(self, swaps: Sequence[Swap]) -> Sequence[bool]:
+        """Change each key that has its old value, in one transaction, and return whether each one was changed."""
+        for swap in swaps:
+            check_swap(swap.key, swap.new, swap.ttl_s)
+
+        were_set = self._handle.connection().write(_swap_many, swaps) if swaps else []
+        self._flush_for(swap.key for swap, is_set in zip(swaps, were_set, strict=True) if is_set)
+        return were_set
+
     def confirm(self, key: str, value: bytes | None) -> bool:
         """Flush a value that was read, because others can see it before its writer has flushed it."""
         del value
@@ -200,6 +210,10 @@ def _incr(conn: ClockedConnection, key: str, by: int, ttl_s: float | None) -> in
     else:
         conn.execute("update kv set value=? where key=?", (b"%d" % total, key))
     return total
+
+
+def _swap_many(conn: ClockedConnection, swaps: Sequence[Swap]) -> list[bool]:
+    return [_compare_and_set(conn, *swap) for swap in swaps]
 
 
 def _compare_and_set(

@@ -17,6 +17,7 @@ from celeriac._core.limits.table import LimitTable
 from celeriac._core.model.calls.policy import SharedLimit
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, ImproperlyConfigured, OperationalError
 from celeriac._core.model.message import Ack, Message, Record, Settlement
+from celeriac._core.model.ports.stores import Swap
 from celeriac._core.model.stores.best_effort import best_effort_writes
 from celeriac._core.model.workflows.chords import ChordHeader, HeaderResult
 from celeriac._features.durable.journals.store import find_stored
@@ -266,6 +267,10 @@ OF_STORES = {
     "add_many": Write(lambda backend: backend.kv.add_many([("durable:new", b"1")], 60.0), has_value),
     "compare_and_set": Write(
         lambda backend: backend.kv.compare_and_set("durable:old", b"0", b"1", None),
+        lambda backend: backend.kv.get_many(["durable:old"]) == [b"1"],
+    ),
+    "swap_many": Write(
+        lambda backend: backend.kv.swap_many([Swap("durable:old", b"0", b"1", 60.0)]),
         lambda backend: backend.kv.get_many(["durable:old"]) == [b"1"],
     ),
     "delete_many": Write(

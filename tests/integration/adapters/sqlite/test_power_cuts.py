@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.ports.stores import Swap
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.exceptions import OperationalError
 from support.waiting import SCALE, eventually
@@ -174,6 +175,7 @@ def test_only_the_keys_that_nobody_writes_again_are_flushed(tmp_path, disk, key,
             lambda: kv.set_many([(key, b"4")], 60),
             lambda: kv.delete_many([key]),
             lambda: kv.add_many([(key, b"5")], 60),
+            lambda: kv.swap_many([Swap(key, b"5", b"6", 60)]),
         ):
             disk.flush_count = 0
             write()

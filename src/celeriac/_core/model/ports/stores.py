@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from celeriac._core.model.ports.markers import ScopeCheck
 
@@ -13,6 +13,15 @@ if TYPE_CHECKING:
 
 KeyRange = tuple[bytes, bytes]
 """The keys from the first, inclusive, to the second, exclusive."""
+
+
+class Swap(NamedTuple):
+    """The change of one key from the value `old` to `new`, which then lives for `ttl_s` seconds."""
+
+    key: str
+    old: bytes
+    new: bytes
+    ttl_s: float
 
 
 class KvStore(ABC):
@@ -132,6 +141,14 @@ class AtomicKvStore(KvStore):
     def add_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> Sequence[bool]:
         """Do as `set_many`, but as `add_if_absent` does for each entry, and return whether each one was set."""
         return [self.add_if_absent(key, value, ttl_s) for key, value in entries]
+
+    def swap_many(self, swaps: Sequence[Swap]) -> Sequence[bool]:
+        """Do as `compare_and_set` does for each of some distinct keys, in few requests, and return which were changed.
+
+        The keys are independent of each other. A store may leave out one that another process is writing, so the caller
+        repeats each refused swap with `compare_and_set`.
+        """
+        return [self.compare_and_set(*swap) for swap in swaps]
 
     def renew_lease(self, key: str, value: bytes, ttl_s: float) -> bool:
         """Give a key a new lifetime if it has this value, and return whether it has.
