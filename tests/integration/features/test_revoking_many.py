@@ -20,6 +20,7 @@ from support.workers import Site
 
 pytestmark = pytest.mark.slow
 
+STORES = ["redis", *(pytest.param(name, marks=pytest.mark.proof) for name in ("sqlite", "postgres"))]
 COUNT = 120
 JOBS = """
 from celeriac import Celeriac, durable
@@ -83,7 +84,7 @@ def count_requests(site, monkeypatch):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems flush otherwise")
-@pytest.mark.parametrize("site", ["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.proof)], indirect=True)
+@pytest.mark.parametrize("site", STORES, indirect=True)
 def test_journals_are_written_together(site, count_requests):
     (_, listed_ids), (canvas, member_ids) = suspended_uploads(site, 2, COUNT)
 
