@@ -7,9 +7,10 @@ import pytest
 from celeriac._core.engine.effects import ExitNode, InterruptJob, KillChild, LogMessage, RecallJobs, SpawnChild
 from celeriac._core.engine.events import ChildDied, Confirmed, JobsReturned, StopRequested
 from celeriac._core.engine.state import EXIT_WAIT_S, FAILURE_PATH_TRIES_MAX, UNWIND_WAIT_S
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Ack, Receipt, Requeue
-from celeriac._core.model.states import FAILURE, RETRY, SUCCESS
+from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 
 KILLED = "signal 9 (SIGKILL)"
 ENDS = [(1, "dies"), (1, "goes on"), (2, FAILURE), (2, RETRY), (2, "goes on")]
@@ -66,6 +67,22 @@ def test_an_interrupted_job_returns_to_its_queue_without_a_crash_or_a_record(dri
 def test_an_interrupted_job_that_returns_has_succeeded(driver, task):
     node = interrupted(driver, task, 1, SUCCESS)
     assert (node.item().verdict, node.item().records[0].state) == (Ack(), SUCCESS)
+
+
+@pytest.mark.parametrize("cause", ["shutdown", "time limit"])
+def test_a_durable_task_that_has_ended_as_revoked_stays_so_after_a_late_interrupt(driver, cause):
+    node = driver()
+    node.state.tasks = {**node.state.tasks, "order": TaskPolicy("order", is_durable=True, time_limit_s=60.0)}
+    node.up()
+    (job,) = node.deliver("order")
+    node.started(job)
+    if cause == "shutdown":
+        node.handle_events(StopRequested(10.0))
+    until(node, InterruptJob)
+
+    node.finished(job, state=REVOKED)
+    finals = [item.final for item in node.items()] + [each.final_state for each in node.jobs()]
+    assert [final.state for final in finals] == [REVOKED]
 
 
 @pytest.mark.parametrize(("slots", "end"), ENDS)
