@@ -13,6 +13,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from celeriac import Celeriac, durable
 from celeriac._features.durable.dry_run import find_replay_problem
 from celeriac._features.durable.journals.store import find_stored
@@ -143,6 +145,10 @@ class Orders:
             self.result = task.apply_async(task_id=ORDER_ID, **options)
             self.sandbox.drain()
         return self.result
+
+    def make_older(self) -> None:
+        """Give the order the journal of a task that has begun before there were any of the current refusals."""
+        find_stored(self.app, ORDER_ID).change(lambda journal: replace(journal, checks=0))
 
     def revoke(self, **options: Any) -> None:
         self.app.AsyncResult(ORDER_ID).revoke(**options)

@@ -12,6 +12,8 @@ way in these cases, each of which is a *retry obstacle*:
 
 A retry from a step is not always possible either. The steps keep their idempotency keys, so a charge that has been
 refunded would not be made again, and the task would go on without it. No retry may therefore go back past an undo.
+Nor may it go back past the end of a block that was left without an error. That block would be owed again, and a
+cancellation would refund an order that has been shipped.
 """
 
 from __future__ import annotations
@@ -64,13 +66,32 @@ def steps_to_retry_from(stored: StoredJournal) -> list[str]:
         return open_undos
 
     # The steps of a block are recorded before its undo.
+    block_ends = set(left_blocks(stored).values())
     keys: list[str] = []
     for key in stored.steps:
-        if rules.undone_block(key) is not None:
+        if rules.undone_block(key) is not None or key in block_ends:
             keys.clear()
         elif rules.is_on_path(key):
             keys.append(key)
     return [*keys, *filter(rules.is_on_path, journal.open_steps)]
+
+
+def left_blocks(stored: StoredJournal) -> dict[str, str]:
+    """Return, by the key of each block that no retry may open again, the last call before its end. See `Blocks.leave`."""
+    if stored.journal.checks < rules.CHECKS:  # the task has begun before that refusal
+        return {}
+    return {
+        key.removeprefix(rules.BLOCK_PREFIX): note.after
+        for key, note in stored.steps.items()
+        if key.startswith(rules.BLOCK_PREFIX) and note.after
+    }
+
+
+def blocks_left_since(stored: StoredJournal, key: str) -> list[str]:
+    """Return those of the `left_blocks` that a retry from a recorded step would open again."""
+    keys = [*stored.steps]
+    forgotten_keys = set(keys[keys.index(key) :]) if key in stored.steps else set()
+    return [block_key for block_key, last_key in left_blocks(stored).items() if last_key in forgotten_keys]
 
 
 def find_obstacle(stored: StoredJournal, depth: int = 0) -> Obstacle | None:
@@ -131,6 +152,10 @@ def _from_step(stored: StoredJournal, key: str, cause: str, purpose: str) -> Obs
         if stored.journal.has_blocks:
             stored.read_pages()
 
-    if stored.journal.has_blocks and key not in steps_to_retry_from(stored):
-        return Obstacle(f"{cause}, and an undo has run since", "cancel the task, and send one with a new id instead")
-    return Obstacle(cause, purpose, stored.task_id, key)
+    if not stored.journal.has_blocks or key in steps_to_retry_from(stored):
+        return Obstacle(cause, purpose, stored.task_id, key)
+
+    if block_keys := blocks_left_since(stored, key):
+        remedy = "cancel the task, which keeps the work of that block, and do the rest in another task"
+        return Obstacle(f"{cause}, and it has left the block of {block_keys[-1]!r} since", remedy)
+    return Obstacle(f"{cause}, and an undo has run since", "cancel the task, and send one with a new id instead")

@@ -229,7 +229,7 @@ def test_a_revocation_does_not_make_a_task_group_cut_off_a_step(app, sandbox, di
 
     result = order.delay()
     sandbox.drain()
-    assert (did, result.state) == (["pay", "refund"], "REVOKED")
+    assert (did, result.state) == (["pay", "refund", "release"], "REVOKED")
 
 
 @needs_task_group

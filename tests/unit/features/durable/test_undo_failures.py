@@ -449,7 +449,7 @@ class TestRetryFromAStep:
 
     @pytest.mark.parametrize("from_step", ["charge", "ship"])
     @pytest.mark.parametrize("filler_count", [0, 20])
-    def test_a_block_whose_leaving_is_forgotten_is_open_again(self, orders, from_step, filler_count):
+    def test_in_an_older_task_a_block_whose_leaving_is_forgotten_is_open_again(self, orders, from_step, filler_count):
         async def order():
             with orders.undo("charge"):
                 await orders.step("charge")
@@ -461,6 +461,7 @@ class TestRetryFromAStep:
 
         orders.during("mail", Declined())
         orders.start(order)
+        orders.make_older()
         orders.during("ship", Declined())
         orders.retry(from_step)
         orders.cancel()

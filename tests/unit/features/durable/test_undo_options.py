@@ -409,6 +409,7 @@ class TestLongJournals:
         orders.during("mail", Declined())
         orders.start(order)
         orders.during("ship", Declined())
+        orders.make_older()
         orders.retry("ship")
         orders.cancel()
         assert orders.ledger[-3:] == ["ship", "-pack", "-charge"]
