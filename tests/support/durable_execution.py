@@ -223,7 +223,7 @@ class Execution:
             if self.is_disturbed:
                 self._send()
         elif action.kind == "malformed event":
-            self.accepted.append(result.notify(action.event, {"number": "none"}))
+            self.accepted.append(result.notify(action.event, {"number": "none"}, force=True))
         elif action.kind == "repeated event":
             key = f"key {len(self.accepted)}"
             self._notify(result, action.event, key=key)

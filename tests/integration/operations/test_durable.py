@@ -485,7 +485,7 @@ def add_payment(app, **options):
 @on_sqlite
 def test_values_errors_and_refused_events_are_shown_also_after_a_success(app, drain, capsys):
     result = start(app, drain, add_payment(app))
-    result.notify("amount", "many")
+    result.notify("amount", "many", force=True)
     drain(app)
     assert main(["task", result.id], app=app) == 0
     assert re.search(r"event amount: passed over: .+\n +Value: 'many'\n", capsys.readouterr().out)
@@ -518,7 +518,8 @@ def test_values_errors_and_refused_events_are_shown_also_after_a_success(app, dr
 def test_hidden_encrypted_and_pickled_values_are_not_shown(app, drain, settings, options, shown):
     app.conf.update(settings)
     result = start(app, drain, add_payment(app, **options))
-    result.notify("later" if "result_serializer" in settings else "amount", "4242 4242")  # pickle refuses no value
+    name = "later" if "result_serializer" in settings else "amount"  # pickle refuses no value
+    result.notify(name, "4242 4242", force=True)
     drain(app)
     journal = app.operations.tasks.journal(result.id)
     assert [step.text for step in journal.steps] == [shown, shown, shown, None]

@@ -97,3 +97,19 @@ def test_only_what_was_committed_by_the_deadline_ends_its_wait_and_each_event_co
         eventually(lambda: app.operations.queues.peek("celery") == [])
         result.notify("go on")
         assert result.get(WAIT_S) == ["first", "second", "timed out", "spans the deadline", "late", "timed out"]
+
+
+@pytest.mark.parametrize("app", ["plain"], indirect=True)
+def test_a_value_that_does_not_fit_the_wait_is_refused_before_the_commit(app, engine):
+    order = app.task(name="order", durable=True, shared=False)(answer)
+
+    with start_worker(app, pool="threads", perform_ping_check=False):
+        result = order.delay(None)
+        eventually(lambda: (journal := app.operations.tasks.journal(result.id)) and journal.event_types)
+
+        with engine.begin() as connection:
+            with pytest.raises(ValueError, match="value must be str"):
+                result.notify("approval", 404, key="mail", transaction=connection)
+            assert result.notify("approval", 404, transaction=connection, force=True)
+            assert result.notify("approval", "ann", key="mail", transaction=connection)
+        assert result.get(WAIT_S) == "ann"

@@ -1,5 +1,6 @@
-"""The tools of an operator refuse an event that does not fit the awaited type, and never one that the task would take."""
+"""Every sender refuses an event that does not fit the awaited type, and never one that the task would take."""
 
+import asyncio
 import base64
 import enum
 from collections.abc import Sequence
@@ -187,7 +188,69 @@ def test_a_refusal_names_the_field_and_sends_nothing(app, sandbox, value, reason
     journal = app.operations.tasks.journal(result.id)
     assert journal.events == []
     assert journal.event_types == {"approval": 'Approval {by: str, level?: "high" | "low"}'}
-    assert result.notify("approval", value)
+    assert result.notify("approval", value, force=True)
+
+
+def by_result(result, *args, **options):
+    return result.notify(*args, **options)
+
+
+def by_id(result, *args, **options):
+    return result.app.AsyncResult(result.id).notify(*args, **options)
+
+
+def on_a_loop(result, *args, **options):
+    return asyncio.run(result.anotify(*args, **options))
+
+
+def in_a_batch(result, *args, **options):
+    with result.app.batch():
+        return result.notify(*args, **options)
+
+
+def as_an_operator(result, *args, **options):
+    return result.app.operations.tasks.notify(result.id, *args, **options)
+
+
+IN_EACH_WAY = pytest.mark.parametrize("notify", [by_result, by_id, on_a_loop, in_a_batch, as_an_operator])
+
+
+@IN_EACH_WAY
+def test_a_refused_value_leaves_its_key_to_the_corrected_one(app, sandbox, notify):
+    result = start(app, sandbox, {"is_paid": bool})
+    with pytest.raises(ValueError, match=r"waits for 'is_paid' as bool.*value must be bool.*force=True"):
+        notify(result, "is_paid", "true", key="click")
+    assert app.operations.tasks.journal(result.id).events == []
+
+    assert notify(result, "is_paid", True, key="click")
+    assert notify(result, "approval", "bob")
+    assert result.get(timeout=10) == "bob"
+
+
+@IN_EACH_WAY
+def test_a_forced_value_reaches_a_wait_whose_type_a_deploy_has_changed(app, sandbox, notify):
+    kinds = {"is_paid": bool}
+    result = start(app, sandbox, kinds)
+    kinds["is_paid"] = str
+
+    assert notify(result, "is_paid", "by card", force=True)
+    assert notify(result, "approval", "bob")
+    assert result.get(timeout=10) == "bob"
+
+
+def test_the_result_of_a_chain_checks_the_value_for_its_durable_task(app, sandbox):
+    @app.task(durable=True, shared=False)
+    def order():
+        return durable.wait_for("approval", bool)
+
+    @app.task(shared=False)
+    def report(is_approved):
+        return is_approved
+
+    result = (order.s() | report.s()).delay()
+    sandbox.advance(1)
+    with pytest.raises(ValueError, match="value must be bool"):
+        result.notify("approval", "true")
 
 
 def test_only_a_new_event_for_the_current_wait_is_checked(app, sandbox):

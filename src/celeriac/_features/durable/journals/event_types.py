@@ -1,8 +1,8 @@
-"""The type that a wait expects of an event, for an operator who sends one by hand.
+"""The type that a wait expects of an event, against which a sender checks its value.
 
-The operator's process may lack the application's classes. A wait therefore records the `Shape` of each of its types,
+The sender's process may lack the application's classes. A wait therefore records the `Shape` of each of its types,
 in the write that suspends the task. The run itself never reads that. A deploy may change the type while the task waits,
-so an operator can force an event that does not fit.
+so a sender can force an event that does not fit.
 """
 
 from __future__ import annotations
