@@ -35,6 +35,11 @@ class Codec:
         self._form = form
         self.names_models = bool(models_in(annotation))
 
+    @property
+    def annotation(self) -> Any:
+        """The annotation whose values it converts."""
+        return self._annotation
+
     @cached_property
     def is_needed(self) -> bool:
         """Whether JSON alone would refuse a value of this annotation, or change its type."""
