@@ -105,7 +105,7 @@ def _fields_of(value: Any) -> dict[Any, object] | None:
     """Return the public fields that the class of a value declares, or None if it declares none."""
     kind = type(value)
     names: Iterable[str]
-    if hasattr(kind, "_sa_class_manager"):  # a row of SQLAlchemy, whose fields come and go as its session loads them
+    if hasattr(kind, "__mapper__"):  # a row of SQLAlchemy, whose fields come and go as its session loads them
         return {}
     if is_pydantic(kind) and not dataclasses.is_dataclass(kind):
         declared = [(name, vars(value).get(name)) for name in kind.model_fields]
