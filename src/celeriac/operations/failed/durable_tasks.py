@@ -1,9 +1,9 @@
 """What the journal of a failed durable task adds to a retry.
 
 A failure is kept for a week by default, and an operator may delete it. The journal of a durable task lasts for a month
-after a failure, and has a message that resumes the task. If an operator names such a task after its failure is gone,
-that message takes the place of the kept one. It also does so if the task was sent by name, because nothing then tells
-its kept message from a second call, which resumes no failed task.
+after a failure, or for as long as it owes an undo, and has a message that resumes the task. If an operator names such a
+task after its failure is gone, that message takes the place of the kept one. It also does so if the task was sent by
+name, because nothing then tells its kept message from a second call, which resumes no failed task.
 """
 
 from __future__ import annotations

@@ -78,6 +78,7 @@ _KINDS: dict[WarningKind, _Kind] = {
     "overdue_schedule": _Kind("schedules", "Schedules are no longer overdue:"),
     "failing_schedule": _Kind("schedules", "Schedules no longer fail:"),
     "failures_rising": _Kind("failures", "Failures are no longer rising", is_by_name=False),
+    "owed_undos": _Kind("failures", "Failed tasks no longer owe undos:"),
     "not_checked": _Kind("", "These can be checked again:"),
 }
 

@@ -90,7 +90,7 @@ class WorkflowSummary(Struct, frozen=True, kw_only=True):
     found_by_id: str = ""
     """The id of that task, if it is known."""
     can_retry: bool = False
-    """Whether a failure of it is kept, and it has not given up."""
+    """Whether a failure of it is kept or it owes undos, and it has not given up."""
 
     @property
     def title(self) -> str:
@@ -102,7 +102,7 @@ class WorkflowPage(Struct, frozen=True, kw_only=True):
     """One page of the list."""
 
     workflows: Sequence[WorkflowSummary]
-    """The failed ones, the latest failure first, and then the open ones, the latest start first."""
+    """Those that owe undos and have no kept failure, the other failed ones, and the open ones, each the latest first."""
     cursor: str | None = None
     """Continues the list, or None at its end."""
     is_partial: bool = False
