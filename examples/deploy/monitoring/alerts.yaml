@@ -142,6 +142,13 @@ groups:
         annotations:
           summary: A schedule is invalid, or its last run has failed. The console's overview names it.
 
+      - alert: CeleriacUndosOwed
+        expr: max(celeriac_warnings{kind="owed_undos"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A durable task has failed and owes an undo, such as a refund. Retry or cancel it on the console's page Workflows.
+
       - alert: CeleriacNotChecked
         expr: max(celeriac_warnings{kind="not_checked"}) > 0
         for: 5m

@@ -35,6 +35,7 @@ OF_WARNINGS = {
     "MixedReleases": "mixed_releases",
     "WorkerFailing": "failing_worker",
     "ScheduleFailing": "failing_schedule",
+    "UndosOwed": "owed_undos",
     "NotChecked": "not_checked",
 }
 

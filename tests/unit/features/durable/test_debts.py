@@ -84,6 +84,7 @@ def test_a_debt_is_listed_once_with_its_error_whether_or_not_a_failure_is_kept(a
     assert debts.count_debts(app) == ({task: 1}, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("days", [60, 400])
 @pytest.mark.parametrize("action", ["retry", "cancel", "terminate"])
 @pytest.mark.parametrize("kind", ["short", "with pages", "through a member", "further task"])
