@@ -17,6 +17,7 @@ from celeriac.testing import Sandbox
 
 pytestmark = pytest.mark.slow
 
+DEBT_STAYS = "it stays in the list of workflows until it is retried, cancelled or terminated"
 REFUND = '"charge" (refund)'
 
 
@@ -486,7 +487,8 @@ def test_deleting_a_failure_warns_of_what_it_owes(shop, is_called, by):
     report = shop.run(shop.operations.failures.deleting(task_id if by == "id" else FailureFilter()))
 
     name = f"{REFUND} in order" if is_called else REFUND
-    assert report.warnings == {f"it owes undos that a deletion does not run: {name}; to run them, cancel it instead": 1}
+    warning = f"it owes undos that a deletion does not run: {name}; to run them, cancel it instead; {DEBT_STAYS}"
+    assert report.warnings == {warning: 1}
     assert shop.did == ["charge"]
 
     shop.cancel(task_id)  # its journal outlasts its failure
@@ -496,7 +498,7 @@ def test_deleting_a_failure_warns_of_what_it_owes(shop, is_called, by):
 def test_a_failed_undo_can_be_retried_after_its_failure_was_deleted(shop):
     task_id = shop.start(shop.order.s("text"), "refund")
     (warning,) = shop.run(shop.operations.failures.deleting(task_id)).warnings
-    assert warning.endswith("to run them, retry it instead")
+    assert warning.endswith(f"to run them, retry it instead; {DEBT_STAYS}")
     assert shop.operations.timelines.read(task_id).action == "retry"
 
     shop.broken.clear()
