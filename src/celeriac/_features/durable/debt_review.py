@@ -2,7 +2,7 @@
 
 A task records its debt when it fails (`debts.py`). That misses two kinds of task: one that has failed in a worker of an
 earlier format, and one whose member has begun to owe only after the task had failed. Such a task may be in no index, and
-its journal expires after 30 days. So a *review* goes through the keys of all journals, and records what is missing.
+its journal expires after 30 days. So a *debt review* goes through all journals, and records what is missing.
 
 A review also reads each journal that has nothing to record, so it is rare and slow. Of all workers with the same durable
 tasks, only one makes it: the one that has added a key to the state store. That key is a lease during the review, and
