@@ -37,7 +37,7 @@ EFFECTS = [
     *("unbook cancelled trip", "unbook abandoned trip", "unbook lapsed trip"),
     *("shared", "shared then waiter", "early then latecomer", "debounced 3", "published"),
     *("ask spent", "ask held", "second question", "imported", "mapped 1", "mapped 2", "patch ['name'] (1, 2)"),
-    *("party", "reminder"),
+    *("party", "reminder", "unpack chained job"),
 ]
 BUDGET = Limit("budget", rate="1/s", cost="tokens", by="account")
 
@@ -333,6 +333,9 @@ def send_work():
     for name in FAILED_JOBS:
         failed_job.apply_async([name], task_id=name)
     wait_until(lambda: all(map(operations.failures.find, FAILED_JOBS)))
+    (delivery.s("chained job").set(task_id="chained job") | note.si("never").set(task_id="owing chain")).delay()
+    wait_until(lambda: operations.failures.find("chained job"))
+    operations.failures.deleting("chained job").run()  # which leaves only its debt
     for name in TRIPS:
         trip.apply_async([name], task_id=name)
     wait_until(lambda: sum("unbook" in repr(task) for task in operations.queues.peek(HELD, limit=100)) == 2)
@@ -365,6 +368,7 @@ def release_work():
     app.schedules.trigger("yearly")
     operations.failures.retry(["repaired", "retried job"])
     app.AsyncResult("cancelled job").revoke()
+    app.AsyncResult("owing chain").revoke()
     app.AsyncResult("cancelled trip").revoke()
     app.AsyncResult("confirmed trip").notify("confirmation")
     operations.queues.running_now("celery", ["delayed", "retried", "owner", "reminder"]).run()
