@@ -43,6 +43,7 @@ from celeriac._core.model.workflows.canvas import (
     is_empty,
     merge_expression_options,
     parts_of,
+    tasks_of,
 )
 from celeriac._core.model.workflows.chords import UNLOCK_TASK, ChordHeader
 from celeriac._core.model.workflows.derived_ids import MEMBERS_PROPERTY, SEED_PROPERTY, DerivedIds
@@ -187,19 +188,32 @@ def _send_flat_chain(
         assert isinstance(first, Leaf)
         # A message holds the rest of its chain in reverse order, with the next step last.
         send = SendCall(first, tuple(frozen[:0:-1]) or None)
-        add_to_parent_task(send_call(app, send, new_cancel_scope(app, frozen[-1])), {})
+        add_to_parent_task(send_call(app, send, new_cancel_scope(app, frozen[-1], frozen)), {})
     return result
 
 
-def new_cancel_scope(app: AppLike, frozen: Expression) -> str | None:
+def new_cancel_scope(app: AppLike, frozen: Expression, parts: Sequence[Expression] | None) -> str | None:
     """Return the header ``cancel_scope`` for the messages of a new workflow.
 
     The header names the id of the workflow's result, so that revoking this id revokes all the steps. Celery revokes
-    only the task with that id, so a program that is written for Celery gets None.
+    only the task with that id, so a program that is written for Celery gets None. A workflow with a durable task is
+    not written for Celery, and its revocation has to run the undos of that task.
+
+    Args:
+        app: The app.
+        frozen: The workflow, or its last step.
+        parts: All that the workflow consists of, or None if a generator has yet to yield its members.
     """
-    if app._celeriac.follows_celery:
+    if app._celeriac.follows_celery and not _may_have_durable_task(app, parts):
         return None
     return CancelScope(app._celeriac.times.wall(), (result_id(frozen),)).encode()
+
+
+def _may_have_durable_task(app: AppLike, parts: Sequence[Expression] | None) -> bool:
+    if parts is None:
+        return app._celeriac.has_durable_tasks()
+    names = {leaf.task for part in parts for leaf in tasks_of(part)}
+    return any(name in app.tasks and app.tasks[name]._celeriac.policy.is_durable for name in names)
 
 
 class _PreparedWorkflow(Struct, frozen=True):
@@ -275,7 +289,11 @@ def _prepare_workflow(
         sends = [replace(sends[0], leaf=first_leaf), *sends[1:]]
 
     return _PreparedWorkflow(
-        result, sends, headers, is_chain=isinstance(expression, Chain), cancel_scope=new_cancel_scope(app, frozen)
+        result,
+        sends,
+        headers,
+        is_chain=isinstance(expression, Chain),
+        cancel_scope=new_cancel_scope(app, frozen, [frozen]),
     )
 
 

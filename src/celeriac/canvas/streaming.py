@@ -206,7 +206,7 @@ def stream_chord(
 
     sent_chord = apply_partial(frozen_chord, options=without(options, *WORKFLOW_OPTIONS))
     assert isinstance(sent_chord, Chord)
-    _Outbox(app, new_cancel_scope(app, sent_chord)).send(streamed_starts(sent_chord, members_to_send()))
+    _Outbox(app, new_cancel_scope(app, sent_chord, None)).send(streamed_starts(sent_chord, members_to_send()))
 
     full_header = replace(sent_chord.header, members=tuple(members))
     result = build_result(replace(sent_chord, header=full_header), app)

@@ -47,10 +47,12 @@ class GroupResult(ResultSet[R_co]):
 
         A member may be a chain, whose result has only the id of its last step. If a workflow ends in this group, all
         its messages name the group's id, so revoking that id also reaches the earlier steps. In a program that is
-        written for Celery, the messages do not name it, and the id is left out.
+        written for Celery, only those of a workflow with a durable task name it.
         """
         ids = super()._ids_to_revoke()
-        return ids if self.id is None or self.app._celeriac.follows_celery else [*ids, self.id]
+        internals = self.app._celeriac
+        may_be_named = not internals.follows_celery or internals.has_durable_tasks()
+        return [*ids, self.id] if self.id is not None and may_be_named else ids
 
     def save(self, backend: ResultStore | None = None) -> GroupResult[R_co]:
         """Store the ids and order of the members in the result backend, for `restore`.

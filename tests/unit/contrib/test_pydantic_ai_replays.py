@@ -424,6 +424,20 @@ def test_equal_calls_of_a_sub_agent_share_a_key_within_one_step(app):
     assert (len(keys), len(set(keys))) == (4, 2)
 
 
+@pytest.mark.parametrize(("differing", "key_count"), [("prompt", 2), ("label", 2), ("prompt under one label", 1)])
+def test_runs_of_a_sub_agent_are_told_apart_by_their_labels_or_else_their_prompts(app, differing, key_count):
+    keys = []
+    mailer = mailer_of(keys, {"to": "the customer"})
+
+    async def ask():
+        for name in ("ann", "bob"):
+            label = {"prompt": {}, "label": {"celeriac_label": name}}.get(differing, {"celeriac_label": "both"})
+            await mailer.run("Help" if differing == "label" else f"Help {name}", metadata=label)
+
+    send(app, lambda: durable.astep("ask", ask)).get()
+    assert (len(keys), len(set(keys))) == (2, key_count)
+
+
 def test_a_key_derives_from_each_tool_between_the_step_and_its_caller(app):
     keys = []
     support = delegating(mailer_of(keys, {"to": "ann"}), "refund", "return")

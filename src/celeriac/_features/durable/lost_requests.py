@@ -56,13 +56,24 @@ class LostRequests:
         if self._recorded_pause_s(previous_key) >= _RETRY_S_MAX:
             return None
 
-        is_error_final = self._writer.step(previous_key) is not None
-        command = f"celeriac retry ID --from {previous_key!r}" if is_error_final else "celeriac retry ID"
         return (
             f"it would repeat {previous_key!r} with a new idempotency key, although that request may have had its effect "
-            f"before its {lost.error_name}. Retry with autoretry_for or inside the step, which keeps the key, and run "
-            f"`{command}`. If the step is a new effect, give it another name"
+            f"before its {lost.error_name}. Retry with autoretry_for or inside the step, which keeps the key, and "
+            f"{self._remedy(previous_key)}. If the step is a new effect, pass it an argument that tells it from the last, "
+            "such as the number of the round, and retry the task"
         )
+
+    def _remedy(self, key: str) -> str:
+        """Return how to go on with this task, once its code keeps the key."""
+        steps = self._writer.steps()
+        if key not in steps:  # the error is provisional, and a retry forgets it
+            return "run `celeriac retry ID`"
+
+        keys = [*steps]
+        later_keys = set(keys[keys.index(key) :])
+        if any(each.startswith(rules.BLOCK_PREFIX) and note.after in later_keys for each, note in steps.items()):
+            return "settle this task by hand and cancel it, because it has left a block since and cannot go back"
+        return f"run `celeriac retry ID --from {key!r}`"
 
     def _recorded_pause_s(self, key: str) -> float:
         """Return the time from a call's error to the end of the latest call.

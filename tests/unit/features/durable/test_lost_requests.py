@@ -114,6 +114,20 @@ def test_that_holds_however_the_step_gets_its_key_and_the_advised_retry_keeps_th
     assert (app.AsyncResult(result.id).state, provider.keys) == ("SUCCESS", [provider.keys[0]] * 2)
 
 
+def test_no_retry_from_the_step_is_advised_once_its_block_has_been_left(app, sandbox):
+    provider = Provider()
+    refund = app.task(name="refund")(lambda: None)
+
+    def attempt(_):
+        with durable.undo("charge", refund.s()), suppress(ConnectionError):
+            return durable.step("charge", provider.charge)
+        raise PaymentError
+
+    result = start_loop(app, sandbox, attempt)
+    assert "settle this task by hand" in str(result.result)
+    assert "--from" not in str(result.result)
+
+
 def test_a_plain_retry_keeps_the_key_if_nothing_has_followed_the_error(app, sandbox):
     provider = Provider()
     result = start_loop(app, sandbox, lambda _: durable.step("charge", provider.charge, 30, durable.key("charge")), 0)
