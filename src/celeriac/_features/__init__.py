@@ -38,7 +38,7 @@ The order among the features
 ----------------------------
 A module may import another feature only from an earlier line of this list:
 
-1. `durable/rules.py` and `durable/journals/`.
+1. `durable/rules/` and `durable/journals/`.
 2. `output/`. The output of a durable task has to be kept as long as its journal.
 3. The rest of `durable/`, which renews that output.
 4. `equal_calls/` and `atomic/`, which do not import each other.

@@ -13,10 +13,12 @@ from contextlib import suppress
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.states import IGNORED
-from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal, journals_of
 from celeriac._features.durable.journals.views import describe_block
-from celeriac._features.durable.rules import Journal
+from celeriac._features.durable.rules.entries import called_task_ids
+from celeriac._features.durable.rules.entry_keys import BLOCK_PREFIX, is_forgotten_block, name_of, undone_block
+from celeriac._features.durable.rules.records import Journal
+from celeriac._features.durable.rules.undos import owed_undos
 from celeriac._features.durable.stopping import journals_that_owe
 
 _NAMED_MAX = 10
@@ -57,8 +59,8 @@ def name_undos(owing_journals: Iterable[StoredJournal], task_id: str) -> list[st
     names = []
     for owing in reversed([*owing_journals]):
         owner = "" if owing.task_id == task_id else f" in {owing.journal.task}"
-        for key, note in rules.owed_undos(owing.steps).items():
-            block = key if rules.is_forgotten_block(key) else rules.name_of(key)
+        for key, note in owed_undos(owing.steps).items():
+            block = key if is_forgotten_block(key) else name_of(key)
             names.append(describe_block(block, note.undo_task) + owner)
     return [*dict.fromkeys(names)]
 
@@ -66,9 +68,9 @@ def name_undos(owing_journals: Iterable[StoredJournal], task_id: str) -> list[st
 def name_done_undos(stored: StoredJournal) -> list[str]:
     """Like `name_undos`, for the undos of one task that have succeeded. Its pages must have been read."""
     names = []
-    for key in filter(None, map(rules.undone_block, stored.steps)):
-        block = key if rules.is_forgotten_block(key) else rules.name_of(key)
-        note = stored.steps.get(rules.BLOCK_PREFIX + key)  # its page may have expired
+    for key in filter(None, map(undone_block, stored.steps)):
+        block = key if is_forgotten_block(key) else name_of(key)
+        note = stored.steps.get(BLOCK_PREFIX + key)  # its page may have expired
         names.append(describe_block(block, "" if note is None else note.undo_task))
     return [*dict.fromkeys(names)]
 
@@ -106,7 +108,7 @@ def effect_of_revocation(stored: StoredJournal, owing_journals: Sequence[StoredJ
         (each for each in owing_journals if each is stored or _is_undone_with_caller(each)), stored.task_id
     ):
         # A step that is running, or a call that has just succeeded, may be the last of its block.
-        is_under_way = journal.is_running or bool(rules.called_task_ids(journal))
+        is_under_way = journal.is_running or bool(called_task_ids(journal))
         condition = ", unless their blocks end first" if is_under_way and journal.body_end is None else ""
         effects.append(f"these undos run{condition}: {join_names(names)}")
     return "; ".join(filter(None, effects))
@@ -115,7 +117,7 @@ def effect_of_revocation(stored: StoredJournal, owing_journals: Sequence[StoredJ
 def _is_undone_with_caller(owing: StoredJournal) -> bool:
     """Return False for a member that waits for an operator's retry, and for an undo, which no cancellation reaches."""
     caller = owing.journal.caller
-    is_undo = caller is not None and rules.undone_block(caller.key) is not None
+    is_undo = caller is not None and undone_block(caller.key) is not None
     return not owing.journal.has_failed_undo and not is_undo
 
 

@@ -11,8 +11,8 @@ from functools import partial
 import pytest
 
 from celeriac import group
-from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal, journals_of
+from celeriac._features.durable.rules.admission import revoked
 from support.databases import new_url
 from support.sql_probe import SqlProbe
 from support.waiting import eventually
@@ -107,5 +107,5 @@ def test_a_journal_that_another_process_has_changed_keeps_that_change(site):
     read_earlier = [*journals_of(site.app, ids)]
     site.app.control.revoke(ids[1], terminate=True)
 
-    StoredJournal.change_together(read_earlier, partial(rules.revoked, revocation="cancel"))
+    StoredJournal.change_together(read_earlier, partial(revoked, revocation="cancel"))
     assert [stored.journal.revocation for stored in journals_of(site.app, ids)] == ["cancel", "terminate", "cancel"]

@@ -9,7 +9,7 @@ from celeriac import chord, group
 from celeriac._client import control
 from celeriac._core.monitoring.worker_registry import WorkerRegistry
 from celeriac._features.durable.journals.views import read_journal
-from celeriac._features.durable.rules import MEMBERS_KEY
+from celeriac._features.durable.rules.entry_keys import MEMBERS_KEY
 from celeriac.durable import WaitTimeout
 from celeriac.exceptions import TaskRevokedError
 from celeriac.operations.tasks import revoked_states

@@ -26,7 +26,7 @@ from pydantic_ai.capabilities import ProcessHistory
 from pydantic_ai.models.function import FunctionModel
 
 from celeriac import Celeriac, durable
-from celeriac._features.durable import rules
+from celeriac._features.durable.rules import admission as admission_rules
 from celeriac.contrib.pydantic_ai import CeleriacDurability
 from celeriac.testing import Sandbox
 
@@ -94,7 +94,7 @@ def begin_before_the_checks(app, sandbox, monkeypatch, body):
         return await body()
 
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(rules, "CHECKS", 0)
+        earlier_release.setattr(admission_rules, "CHECKS", 0)
         result = send(app, wait_first)
         sandbox.advance(1)
     return result

@@ -5,7 +5,8 @@ from pydantic import BaseModel
 
 from celeriac._core.limits.keys import argument_key
 from celeriac._core.model.calls.policy import KeyArgument, KeyField
-from celeriac._features.durable.rules import Journal, next_page
+from celeriac._features.durable.rules.lifetimes import next_page
+from celeriac._features.durable.rules.records import Journal
 
 TENANT = KeyArgument("request.tenant", path=(KeyField("tenant", "tenant"),))
 ORDER = KeyArgument("order")

@@ -20,11 +20,12 @@ from celeriac._core.model.marks.durable import Suspended
 from celeriac._core.model.runs.context import await_body
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._core.wire.arguments import restore_result
-from celeriac._features.durable import rules, undos
+from celeriac._features.durable import undos
 from celeriac._features.durable.drivers import ON_LOOP, Driver
 from celeriac._features.durable.endings import RunPhase
 from celeriac._features.durable.finishing import finish_run
 from celeriac._features.durable.open_transactions import TransactionCheck
+from celeriac._features.durable.rules.entries import without_dropped_keys
 from celeriac._features.durable.run import DurableRun
 
 
@@ -111,7 +112,7 @@ class ControlledRun(DurableRun):
         if dropped_keys := self.writer.journal.dropped_keys:
             for key in dropped_keys:
                 self.withdrawals.drop_call(key)
-            self.writer.add(rules.without_dropped_keys)
+            self.writer.add(without_dropped_keys)
 
     def _begin_body(self) -> None:
         self.transactions = TransactionCheck(cast("Any", self.task.app)._celeriac.integration)

@@ -4,7 +4,7 @@ An order that fails after its charge owes a refund, and only a person can decide
 kept failure cannot remind them: that expires, is pushed out by other failures, and does not exist with ``throws`` or
 ``keep_failures=False``. So the journal itself records the debt, which has two effects:
 
-- The journal and its pages get a lifetime of years (`rules.DEBT_S`).
+- The journal and its pages get a lifetime of years (`rules.lifetimes.DEBT_S`).
 - The task is in the index of debts, where operators and the revocation of its canvas find it (`journals/index.py`).
 
 The debt is a part of `RecordedFailure`, so it ends with the next run, which is a retry, a cancellation or a termination.
@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from celeriac._core.model.message import ErrorSummary
 from celeriac._features.durable.journals.index import add_debt_to_index
 from celeriac._features.durable.journals.store import StoredJournal
-from celeriac._features.durable.rules import Journal
+from celeriac._features.durable.rules.records import Journal
 from celeriac._features.durable.stopping import owes_undos
 
 

@@ -24,7 +24,6 @@ from celeriac._core.model.ids import new_id
 from celeriac._core.model.marks.durable import TICKET_HEADER, Suspended
 from celeriac._core.model.runs.context import amend_fields
 from celeriac._core.wire.exceptions import shown_error
-from celeriac._features.durable import rules
 from celeriac._features.durable.continuations import (
     as_continuation,
     as_pause,
@@ -38,7 +37,11 @@ from celeriac._features.durable.endings import EndingKind, Suspension
 from celeriac._features.durable.journals.index import add_to_index, remove_from_index
 from celeriac._features.durable.keys import ADVICE
 from celeriac._features.durable.output_lifetimes import expire_with_result
-from celeriac._features.durable.rules import Payload, RecordedFailure, Wait
+from celeriac._features.durable.rules import admission as admission_rules
+from celeriac._features.durable.rules.ends import ended, suspended, with_failure
+from celeriac._features.durable.rules.entries import between_steps, without_errors
+from celeriac._features.durable.rules.entry_keys import is_on_path
+from celeriac._features.durable.rules.records import FAILED_STATES, Payload, RecordedFailure, Wait
 from celeriac._features.durable.run import DurableRun
 
 _CAUSES_MAX = 20
@@ -62,7 +65,7 @@ def write_end(run: DurableRun, value: Any, ending: BaseException | None) -> Base
     if run.keys.pending and (ending is None or isinstance(ending, Replaced)):
         run.warn(f"has asked for the keys of {[*run.keys.pending]!r:.1000}, but ran no such step; {ADVICE}")
 
-    run.writer.add(rules.without_errors)
+    run.writer.add(without_errors)
     is_requeued = isinstance(ending, Reject) and ending.requeue
     if run.is_eager or is_requeued:
         run.writer.save()
@@ -90,14 +93,12 @@ def _write_final(run: DurableRun, value: Any, ending: BaseException | None) -> B
         )
 
     state = states.SUCCESS if ending is None else raised_outcome(ending).state
-    writer.add(
-        partial(rules.ended, state=state, copy=writer.journal.current_message or "", now=time.time(), result=result)
-    )
+    writer.add(partial(ended, state=state, copy=writer.journal.current_message or "", now=time.time(), result=result))
     has_failed_in_step = run.uncaught_error is not None and run.uncaught_error.original is not None
     if has_failed_in_step or not run.repeats_lost_steps:
-        writer.add(rules.between_steps)
-    if ending is not None and state in rules.FAILED_STATES and not run.has_given_up:
-        writer.add(partial(rules.with_failure, failure=_failure_of(run, ending)))
+        writer.add(between_steps)
+    if ending is not None and state in FAILED_STATES and not run.has_given_up:
+        writer.add(partial(with_failure, failure=_failure_of(run, ending)))
     writer.save()
     if ending is not None and writer.journal.failure is not None:
         error = run.member_error or summarize_error(shown_error(run.fields, ending))
@@ -156,7 +157,7 @@ def _final_key_of(run: DurableRun, error: BaseException) -> str:
 
 
 def _warn_of_missed_steps(run: DurableRun) -> None:
-    keys = filter(rules.is_on_path, run.writer.stored.steps)
+    keys = filter(is_on_path, run.writer.stored.steps)
     if missed_keys := [key for key in keys if not run.branches.has_used(key)]:
         text = f"has not reached the recorded steps {missed_keys!r:.1000}"
         run.warn(text)
@@ -216,6 +217,6 @@ def _write_wait(run: DurableRun, suspension: Suspension, continuation: Call) -> 
     writer.use_store(partial(add_to_index, writer.stored))
     if suspension.progress is not None:
         writer.keep_open(suspension.key, suspension.progress)
-    writer.add(partial(rules.suspended, wait=wait))
+    writer.add(partial(suspended, wait=wait))
     writer.save()
-    return rules.delay_s(writer.journal, wait, run.now())
+    return admission_rules.delay_s(writer.journal, wait, run.now())

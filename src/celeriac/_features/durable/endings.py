@@ -18,7 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._core.model.message import Message
-from celeriac._features.durable.rules import OpenStep, WaitKind
+from celeriac._features.durable.rules.records import OpenStep, WaitKind
 
 
 class StepRetry(NamedTuple):

@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from celeriac._features.durable import rules
 from celeriac._features.durable.checksums import checksum_of, content_of, is_model
+from celeriac._features.durable.rules.entry_keys import is_on_path
 from celeriac._features.durable.writer import JournalWriter
 
 _RETRY_S_MAX = 15 * 60.0
@@ -82,7 +82,7 @@ class LostRequests:
         """
         step = self._writer.outcome(key)
         assert step is not None
-        ends_at = (each.ended_at for each_key, each in self._writer.steps().items() if rules.is_on_path(each_key))
+        ends_at = (each.ended_at for each_key, each in self._writer.steps().items() if is_on_path(each_key))
         return max(ends_at, default=step.ended_at) - step.ended_at
 
 

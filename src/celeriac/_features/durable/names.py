@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 
-from celeriac._features.durable.rules import NAME_CHARS_MAX, UNDO_PREFIX, name_of
+from celeriac._features.durable.rules.entry_keys import NAME_CHARS_MAX, UNDO_PREFIX, name_of
 
 _START_CHARS = 100
 _DIGEST_BYTES = 12

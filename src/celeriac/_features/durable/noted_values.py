@@ -15,7 +15,8 @@ from celeriac._features.durable.adapters import current_durable_run
 from celeriac._features.durable.branches import watch_keys
 from celeriac._features.durable.drivers import ON_LOOP
 from celeriac._features.durable.names import stored_name
-from celeriac._features.durable.rules import NOTE_PREFIX, Payload, RecordedStep
+from celeriac._features.durable.rules.entry_keys import NOTE_PREFIX
+from celeriac._features.durable.rules.records import Payload, RecordedStep
 from celeriac._features.durable.snapshots import Snapshot, have_same_data
 from celeriac._features.durable.writer import JournalWriter
 

@@ -15,7 +15,7 @@ from celeriac._core.model import states
 from celeriac._core.model.errors import BackendError
 from celeriac._core.model.message import Record
 from celeriac._features.durable.journals.store import StoredJournal
-from celeriac._features.durable.rules import JOURNAL_S
+from celeriac._features.durable.rules.lifetimes import JOURNAL_S
 from celeriac._features.output.lifetimes import final_lifetime_s, open_lifetime_s
 from celeriac._features.output.pages import StoredPages
 from celeriac._features.output.rules import Page

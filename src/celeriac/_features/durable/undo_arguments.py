@@ -17,7 +17,7 @@ from __future__ import annotations
 from celeriac._core.model.workflows.canvas import Leaf
 from celeriac._features.durable.branches import Branches
 from celeriac._features.durable.keys import IdempotencyKeys
-from celeriac._features.durable.rules import key_of
+from celeriac._features.durable.rules.entry_keys import key_of
 
 
 class UndoArguments:

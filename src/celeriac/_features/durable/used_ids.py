@@ -35,7 +35,7 @@ from celeriac._core.model.marks.durable import UNKNOWN_ARGUMENTS, arguments_dige
 from celeriac._core.model.runs.shield import shielded
 from celeriac._core.model.states import REVOKED, SUCCESS
 from celeriac._features.durable.journals.store import find_stored
-from celeriac._features.durable.rules import Journal
+from celeriac._features.durable.rules.records import Journal
 
 _SECRET_CHARS = 4
 _DIGEST_CHARS = 12

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.model.runs.run import ResultPolicy
-from celeriac._features.durable.rules import JOURNAL_S
+from celeriac._features.durable.rules.lifetimes import JOURNAL_S
 
 RUN_S = 86400.0
 """How much longer than a result the stream of a running task is kept, unless the task is durable."""

@@ -22,7 +22,7 @@ from celeriac._core.model.errors import BackendRejected, BackendUnavailable, Cel
 from celeriac._core.model.runs.context import Run
 from celeriac._core.model.runs.shield import shielded
 from celeriac._features.durable.journals.store import find_stored, unfinished_journal
-from celeriac._features.durable.rules import with_other_stream
+from celeriac._features.durable.rules.entries import with_other_stream
 from celeriac._features.output.lifetimes import RUN_S, final_lifetime_s, open_lifetime_s
 from celeriac._features.output.pages import Pages, StoredPages
 from celeriac._features.output.rules import Page, Section, ValueOrigin

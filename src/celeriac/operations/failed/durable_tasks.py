@@ -16,7 +16,7 @@ from celeriac._client.protocols import AppLike
 from celeriac._core.model.marks.durable import COPY_BYTES, SENT_PROPERTY
 from celeriac._core.model.message import DeadLetter
 from celeriac._features.durable.journals.store import StoredJournal, find_stored, journals_of
-from celeriac._features.durable.rules import sent_calls
+from celeriac._features.durable.rules.entries import sent_calls
 
 _FROM_JOURNAL = "it is resumed from its journal"
 _UNREADABLE = (

@@ -26,8 +26,9 @@ from msgspec import Struct
 from celeriac._core.model.errors import JournalLost
 from celeriac._core.model.ids import is_derived
 from celeriac._core.model.states import SUCCESS
-from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal
+from celeriac._features.durable.rules import admission as admission_rules
+from celeriac._features.durable.rules.entry_keys import BLOCK_PREFIX, is_on_path, undone_block
 from celeriac._features.durable.stopping import owes_undos
 from celeriac.operations.failed.durable_tasks import readable_journals
 
@@ -61,7 +62,7 @@ def steps_to_retry_from(stored: StoredJournal) -> list[str]:
         return []
 
     # Every retry from a step forgets the open entries, so an undo that has begun and failed leaves only itself.
-    open_undos = [key for key in journal.open_steps if rules.undone_block(key) is not None]
+    open_undos = [key for key in journal.open_steps if undone_block(key) is not None]
     if open_undos or journal.body_end is not None:
         return open_undos
 
@@ -69,21 +70,21 @@ def steps_to_retry_from(stored: StoredJournal) -> list[str]:
     block_ends = set(left_blocks(stored).values())
     keys: list[str] = []
     for key in stored.steps:
-        if rules.undone_block(key) is not None or key in block_ends:
+        if undone_block(key) is not None or key in block_ends:
             keys.clear()
-        elif rules.is_on_path(key):
+        elif is_on_path(key):
             keys.append(key)
-    return [*keys, *filter(rules.is_on_path, journal.open_steps)]
+    return [*keys, *filter(is_on_path, journal.open_steps)]
 
 
 def left_blocks(stored: StoredJournal) -> dict[str, str]:
     """Return, by the key of each block that no retry may open again, the last call before its end. See `Blocks.leave`."""
-    if stored.journal.checks < rules.CHECKS:  # the task has begun before that refusal
+    if stored.journal.checks < admission_rules.CHECKS:  # the task has begun before that refusal
         return {}
     return {
-        key.removeprefix(rules.BLOCK_PREFIX): note.after
+        key.removeprefix(BLOCK_PREFIX): note.after
         for key, note in stored.steps.items()
-        if key.startswith(rules.BLOCK_PREFIX) and note.after
+        if key.startswith(BLOCK_PREFIX) and note.after
     }
 
 
@@ -129,7 +130,7 @@ def _obstacle_of_members(stored: StoredJournal, depth: int) -> Obstacle | None:
 
     for key, progress in journal.open_steps.items():
         # If the body has raised an error of its own instead, a repair of the body may help. It cannot catch an undo's.
-        is_passed_on = bool(journal.failure.origin_id) or rules.undone_block(key) is not None
+        is_passed_on = bool(journal.failure.origin_id) or undone_block(key) is not None
         if progress.sent is None or not progress.is_reopened or not is_passed_on:
             continue
 

@@ -14,7 +14,7 @@ from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import ChordError, WaitTimeout
 from celeriac._core.model.states import FAILURE
 from celeriac._features.durable.journals.views import JournalEntry, JournalView, find_journal
-from celeriac._features.durable.rules import is_on_path
+from celeriac._features.durable.rules.entry_keys import is_on_path
 from celeriac.operations.timeline.frames import application_frames
 from celeriac.operations.timeline.members import CallMembers, MemberReader, MemberTask
 from celeriac.operations.timeline.model import Failure, Remedy

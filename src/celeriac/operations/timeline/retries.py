@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from celeriac._core.model.message import Message
 from celeriac._core.model.states import RETRY
 from celeriac._features.durable.options import retries_of
-from celeriac._features.durable.rules import delay_s
+from celeriac._features.durable.rules.admission import delay_s
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import describe_message, head_of
 from celeriac.operations.state_words import MESSAGE_STATES, RUNNING

@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from celeriac._core.model.states import FAILURE, IGNORED, RETRY, REVOKED, SUCCESS, SUSPENDED
 from celeriac._core.monitoring.history import INTERRUPTED
 from celeriac._features.durable.journals.views import JournalEntry, JournalEvent, JournalView
-from celeriac._features.durable.rules import MEMBERS_KEY, StepOutcome, is_forgotten_block, undone_block
+from celeriac._features.durable.rules.entry_keys import MEMBERS_KEY, is_forgotten_block, undone_block
+from celeriac._features.durable.rules.records import StepOutcome
 from celeriac.operations.state_words import REPLACED, RUNNING, TIMED_OUT, UNFINISHED, count_states
 from celeriac.operations.tasks.details import TaskAttempt, TaskDetails
 from celeriac.operations.timeline.model import Mark, TimelineRow

@@ -12,7 +12,7 @@ from celeriac._core.model.errors import JournalLost
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.states import RETRY
 from celeriac._features.durable.journals.call_outcomes import read_outcomes
-from celeriac._features.durable.rules import Journal, SentCall
+from celeriac._features.durable.rules.records import Journal, SentCall
 from celeriac.operations.connections import Connections
 from celeriac.operations.task_state import begun_journals
 

@@ -21,7 +21,7 @@ from celeriac._core.model.states import REVOKED
 from celeriac._core.monitoring.history import TaskRun
 from celeriac._core.monitoring.history.workflows import WorkflowRecord, WorkflowState, is_failure
 from celeriac._core.monitoring.shown_calls import ShownCall
-from celeriac._features.durable.rules import Journal
+from celeriac._features.durable.rules.records import Journal
 from celeriac.operations.bulk import decode_cursor, encode_cursor
 from celeriac.operations.connections import Connections
 from celeriac.operations.task_state import begun_journals, cancelled_steps

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from celeriac._client.protocols import AppLike
-from celeriac._features.durable import rules
 from celeriac._features.durable.journals.index import read_journals, scan_index
+from celeriac._features.durable.rules.admission import delay_s
 
 _JOURNALS_MAX = 1000
 
@@ -17,6 +17,6 @@ def awaited_events(app: AppLike) -> list[str]:
     names: set[str] = set()
     for stored in read_journals(app, entries, set()).values():
         wait = stored.journal.wait
-        if wait is not None and rules.delay_s(stored.journal, wait, now) > 0:
+        if wait is not None and delay_s(stored.journal, wait, now) > 0:
             names.update(wait.events)
     return sorted(names)

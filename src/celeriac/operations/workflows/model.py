@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from celeriac._core.model.runs.progress import Progress
 from celeriac._core.monitoring.search import Match
-from celeriac._features.durable.rules import Journal
+from celeriac._features.durable.rules.records import Journal
 
 WorkflowTab = Literal["failed", "running", "suspended", "succeeded", "cancelled"]
 """The states by which workflows can be selected. A parked durable task is among the running ones."""

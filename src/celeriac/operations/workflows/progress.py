@@ -11,7 +11,8 @@ from celeriac._core.model.message import Record
 from celeriac._core.model.runs.progress import Progress
 from celeriac._core.model.states import RETRY
 from celeriac._features.durable.journals.store import StoredJournal
-from celeriac._features.durable.rules import Journal, SentCall, sent_calls
+from celeriac._features.durable.rules.entries import sent_calls
+from celeriac._features.durable.rules.records import Journal, SentCall
 from celeriac.operations.connections import Connections
 from celeriac.operations.tasks.details import result_text
 from celeriac.operations.undos import name_done_undos, name_undos, owing_journals_of, why_not_revoked

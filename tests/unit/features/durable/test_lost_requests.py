@@ -9,7 +9,7 @@ import httpx
 import pytest
 
 from celeriac import durable
-from celeriac._features.durable import rules
+from celeriac._features.durable.rules import admission as admission_rules
 from celeriac.exceptions import SoftTimeLimitExceeded
 
 REFUSAL = "with a new idempotency key"
@@ -176,7 +176,7 @@ def test_a_task_that_began_before_the_rule_ends_as_it_would_have(app, sandbox, m
                 durable.step("charge", provider.charge)
 
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(rules, "CHECKS", 0)
+        earlier_release.setattr(admission_rules, "CHECKS", 0)
         result = pay.delay()
         sandbox.drain()
     result.notify("go")

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 import pytest
 
 from celeriac import durable
-from celeriac._features.durable import rules
+from celeriac._features.durable.rules import admission as admission_rules
 from support.undoing import WORKER_KINDS, Declined, Orders
 
 REFUSAL = "a cancellation would skip 'release'"
@@ -183,7 +183,7 @@ def test_a_task_that_began_before_the_rule_goes_on_waiting(orders, monkeypatch):
             await orders.step("release")
 
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(rules, "CHECKS", 0)
+        earlier_release.setattr(admission_rules, "CHECKS", 0)
         orders.start(order)
     orders.sandbox.advance(5)
     orders.approve()

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 
 from celeriac._core.wire.codec.shapes import Shape, ShapeReader, describe
-from celeriac._features.durable.rules import Wait
+from celeriac._features.durable.rules.records import Wait
 
 _DEPTH_MAX = 4
 _SHAPE_BYTES_MAX = 1500

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.wire.migrations import upgrade_journal, upgrade_page
-from celeriac._features.durable.rules import Journal, RecordedStep
+from celeriac._features.durable.rules.records import Journal, RecordedStep
 
 FORMAT = 4
 
