@@ -18,7 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from celeriac._features.durable.checksums import checksum_of, content_of, is_model
-from celeriac._features.durable.rules.entry_keys import is_on_path
+from celeriac._features.durable.rules.entry_keys import BLOCK_PREFIX, is_on_path
 from celeriac._features.durable.writer import JournalWriter
 
 _RETRY_S_MAX = 15 * 60.0
@@ -71,7 +71,7 @@ class LostRequests:
 
         keys = [*steps]
         later_keys = set(keys[keys.index(key) :])
-        if any(each.startswith(rules.BLOCK_PREFIX) and note.after in later_keys for each, note in steps.items()):
+        if any(each.startswith(BLOCK_PREFIX) and note.after in later_keys for each, note in steps.items()):
             return "settle this task by hand and cancel it, because it has left a block since and cannot go back"
         return f"run `celeriac retry ID --from {key!r}`"
 
