@@ -90,6 +90,7 @@ class EndingKind(Enum):
 
 
 _ANY = frozenset({None, *EndingKind})
+_ANY_BUT_ABORT = _ANY - {EndingKind.ABORT}
 _REPLACES: Mapping[EndingKind, frozenset[EndingKind | None]] = {
     # A body that has caught its ending goes on with wrong values, so its later retries and mistakes do not count.
     EndingKind.PREDICATE: frozenset({None}),
@@ -102,10 +103,11 @@ _REPLACES: Mapping[EndingKind, frozenset[EndingKind | None]] = {
     # This is a fault of the suspension, and of no other ending.
     EndingKind.SKIPPED_CALL: frozenset({EndingKind.SUSPENSION}),
     # Among these the last counts. A body looks for a revocation, and gives up, only while its run is not ending.
-    EndingKind.REVOCATION: _ANY,
-    EndingKind.GIVING_UP: _ANY,
-    EndingKind.FAILURE: _ANY,
-    EndingKind.FAILED_CANCELLATION: _ANY,
+    EndingKind.REVOCATION: _ANY_BUT_ABORT,
+    EndingKind.GIVING_UP: _ANY_BUT_ABORT,
+    EndingKind.FAILURE: _ANY_BUT_ABORT,
+    EndingKind.FAILED_CANCELLATION: _ANY_BUT_ABORT,
+    # A run that cannot write its journal must not give the task an outcome, because another run may be carrying it on.
     EndingKind.ABORT: _ANY,
 }
 """For each kind of ending, the kinds that it replaces. None stands for a run that has no ending yet."""

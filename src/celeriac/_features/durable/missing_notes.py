@@ -8,7 +8,8 @@ the code is ported, one replay makes the notes (`Journal.last_replay`). That doe
 - The journal is of format 1, and the replay has left the recorded path, so its blocks do not count.
 - The journal is of format 1, and its clean-up had begun. The undos would repeat a part of that.
 
-The task would then end as REVOKED with its card still charged, or refunded twice. It fails instead, and is kept.
+The task would then end as REVOKED with its card still charged, or refunded twice. It fails instead, and is kept. The same
+goes for a task whose undo has been refused for its arguments (`undo_arguments.py`), until its code is repaired.
 """
 
 from __future__ import annotations

@@ -55,13 +55,15 @@ class UndoArguments:
             if value:
                 return (
                     f"the argument {label} of its undo {self._task} was empty when the block was entered, and the undo "
-                    "does not see what has been added since; fill it before the block, or enter a block for each item"
+                    "does not see what has been added since; give it what is known before the block, such as the items or "
+                    "the keys of their steps, and then retry or cancel the task"
                 )
 
         if self._has_only_next_key and self._branches.occurrences(self._name) == self._use_count:
             return (
                 f"its undo {self._task} has the key of the step's next use, because durable.key({self._name!r}) was called "
-                "after the step; ask for the key before the step, and put the step into the block"
+                "after the step; ask for the key before the step, put the step into the block, and then retry or cancel the "
+                "task. If the key is meant for a later step, ask for it under another name"
             )
         return None
 

@@ -16,10 +16,10 @@ TABLE = {
     EndingKind.DRY_RUN_END:         "+  + . . . . . . . . . . .",
     EndingKind.UNDO_ERROR:          "+  + . . . . . . . . . . .",
     EndingKind.SKIPPED_CALL:        ".  . . + . . . . . . . . .",
-    EndingKind.REVOCATION:          "+  + + + + + + + + + + + +",
-    EndingKind.GIVING_UP:           "+  + + + + + + + + + + + +",
-    EndingKind.FAILURE:             "+  + + + + + + + + + + + +",
-    EndingKind.FAILED_CANCELLATION: "+  + + + + + + + + + + + +",
+    EndingKind.REVOCATION:          "+  + + + + + + + + + + + .",
+    EndingKind.GIVING_UP:           "+  + + + + + + + + + + + .",
+    EndingKind.FAILURE:             "+  + + + + + + + + + + + .",
+    EndingKind.FAILED_CANCELLATION: "+  + + + + + + + + + + + .",
     EndingKind.ABORT:               "+  + + + + + + + + + + + +",
 }  # fmt: skip
 CELLS = [

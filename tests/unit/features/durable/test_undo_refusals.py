@@ -86,6 +86,41 @@ class TestAnArgumentThatIsFilledLater:
         assert orders.outcome == ("SUCCESS", "tea")
 
 
+@pytest.mark.parametrize("mistake", ["empty list", "next key"])
+@pytest.mark.parametrize(
+    "actions", ["repair retry cancel", "repair cancel", "cancel repair retry", "retry cancel repair retry"]
+)
+def test_a_refused_undo_is_never_called_and_its_repair_takes_its_place(app, orders, mistake, actions):
+    refund = app.task(name="refund")(lambda keys: orders.work(f"refund {keys == charged_keys}"))
+    charged_keys = []
+    is_repaired = False
+
+    async def order():
+        key = durable.key("charge")
+        charged_keys[:] = [key]
+        if mistake == "next key" and not is_repaired:
+            await orders.step("charge")
+            with durable.undo("charge", refund.s([durable.key("charge")])):
+                await orders.wait()
+
+        keys = [key] if is_repaired else []
+        with durable.undo("charge", refund.s(keys)):
+            await orders.step("charge")
+            keys[:] = [key]
+            await orders.wait()
+
+    orders.start(order)
+    for action in actions.split():
+        if action == "repair":
+            assert orders.outcome == ("FAILURE", "charge")
+            assert orders.journal.has_debt
+            is_repaired = True
+        else:
+            getattr(orders, action)()
+
+    assert orders.outcome == ("REVOKED", "charge, refund True")
+
+
 class TestTheKeyOfTheNextUse:
     @pytest.fixture
     def order(self, orders, refund):
