@@ -35,7 +35,7 @@ from msgspec.structs import replace
 from celeriac._client.embedded_calls import passed_argument, with_models
 from celeriac._client.encrypted_calls import embeds_encrypted, is_encrypted_run
 from celeriac._client.errbacks import check_errbacks
-from celeriac._client.hidden import with_hidden
+from celeriac._client.hidden import with_hidden, with_hidden_signatures
 from celeriac._client.lanes import with_lane
 from celeriac._client.maps import map_options, routed_as
 from celeriac._client.options import publish_retries_for_call, resolve_options_by_name
@@ -258,7 +258,7 @@ def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tupl
     if serializer.content_type == ENCRYPTED:
         call = with_hidden(ALL_HIDDEN, call)
     elif resolved.policy.hidden is not None:
-        call = with_hidden(resolved.policy.hidden, call)
+        call = with_hidden_signatures(app, with_hidden(resolved.policy.hidden, call))
     return call, serializer
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.calls.call import Call
-from celeriac._core.model.calls.hidden import SECRETS, HiddenArguments, hidden_from_programs
+from celeriac._core.model.calls.hidden import SECRETS, HiddenArguments, hidden_from_programs, in_signatures
 from celeriac._core.wire.saferepr import DEPTH_MAX, saferepr
 from celeriac._settings.serializers import hidden_by_settings
 
@@ -69,6 +69,22 @@ def with_hidden(hidden: HiddenArguments, call: Call) -> Call:
         call,
         argsrepr=args if call.argsrepr is None else call.argsrepr,
         kwargsrepr=kwargs if call.kwargsrepr is None else call.kwargsrepr,
+    )
+
+
+def with_hidden_signatures(app: AppLike, call: Call) -> Call:
+    """Return a call from `with_hidden` whose texts also lack the secrets of the signatures among its arguments."""
+    args = call.argsrepr or ""
+    kwargs = call.kwargsrepr or ""
+    if "'task': " not in args and "'task': " not in kwargs:  # `with_hidden` shows a signature as a dictionary
+        return call
+
+    def hidden_of_known(name: str) -> HiddenArguments | None:
+        task = app.tasks.get(name)  # a sender imports no task modules
+        return None if task is None else task._celeriac.policy.hidden
+
+    return replace(
+        call, argsrepr=in_signatures(hidden_of_known, args), kwargsrepr=in_signatures(hidden_of_known, kwargs)
     )
 
 

@@ -13,8 +13,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeAlias, TypeVar, get_args
 
 from starlette.concurrency import run_in_threadpool
+from starlette.datastructures import Headers
+from starlette.responses import HTMLResponse
 
 from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac.console.refusals import REFUSAL_HEADERS, refusal_page, wants_page
 from celeriac.web.security import (
     READING_METHODS,
     AsgiApp,
@@ -146,7 +149,14 @@ class GrantMiddleware:
         # Django's view has already put a grant into the scope. It calls `authorize` itself, because that function may
         # query the database, and must do so on the thread of Django's request.
         if scope["type"] == "http" and "celeriac.grant" not in scope:
-            scope["celeriac.grant"] = await self._grant(scope)
+            try:
+                scope["celeriac.grant"] = await self._grant(scope)
+            except RequestError as error:
+                if not wants_page(route_path(scope), Headers(scope=scope).get("accept", "")):
+                    raise
+                await HTMLResponse(refusal_page(error), error.status, REFUSAL_HEADERS)(scope, receive, send)
+                return
+
         await self.app(scope, receive, send)
 
     async def _grant(self, scope: Scope) -> Grant:

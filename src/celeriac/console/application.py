@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from msgspec.structs import asdict
 from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
 from starlette.middleware import Middleware
@@ -40,6 +39,7 @@ from celeriac.app.base import Celeriac
 from celeriac.beat import EntryNotFound, InvalidEntry
 from celeriac.console import endpoints
 from celeriac.console.access import Authorize, Grant, GrantMiddleware, validate_authorize
+from celeriac.console.action_log import log_action
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import ApiEndpoint
 from celeriac.operations import InvalidArgument, NotFound
@@ -216,6 +216,7 @@ def _describe_app(cluster: Cluster) -> dict[str, Any]:
         "broker": facts.name,
         "broker_url": mask_url(facts.store_id.partition("#")[0]),
         "keeps_failures": cluster.operations.servers.keeps_failures(),
+        "is_history_set": app.conf["worker_task_history"] is True,
         "can_pause": facts.pauses,
         "can_peek": facts.admin_sees_all and facts.peeks,
         "task_names": sorted(name for name in app.tasks if not name.startswith(BUILT_IN_PREFIXES)),
@@ -256,13 +257,14 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
         finally:
             # Also after an error, because the action may have been carried out in part.
             cluster.forget()
-            _log_action(request, endpoint, params, status, answer.get("count") if isinstance(answer, dict) else None)
+            count = answer.get("count") if isinstance(answer, dict) else None
+            log_action(cluster.app, request.scope["celeriac.grant"], endpoint.path, params, status=status, count=count)
         return response
 
     async def run(params: msgspec.Struct) -> tuple[Response, object]:
         """Call the handler on a thread. Return the response, and the handler's value or None after an error."""
         try:
-            answer = await run_in_threadpool(endpoint.handler, cluster, **asdict(params))
+            answer = await run_in_threadpool(endpoint.handler, cluster, **endpoint.arguments(params))
         except InvalidArgument as exc:
             raise RequestError(exc.field, exc.message, 404 if isinstance(exc, NotFound) else 400) from exc
         except (EntryNotFound, InvalidEntry) as exc:
@@ -274,26 +276,3 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
         return json_response(msgspec.to_builtins({} if answer is None else answer)), answer
 
     return respond
-
-
-def _log_action(
-    request: Request, endpoint: ApiEndpoint, params: msgspec.Struct, status: int, count: int | None
-) -> None:
-    """Log who did what. The arguments of a task and the value of an event are left out, because they may be secret."""
-    shown = {
-        name: value
-        for name, value in asdict(params).items()
-        if value and name not in {"args", "kwargs", "value", "page"}
-    }
-    for name, value in shown.items():
-        if isinstance(value, msgspec.Struct):  # a filter
-            shown[name] = {field: each for field, each in asdict(value).items() if each is not None}
-
-    grant: Grant = request.scope["celeriac.grant"]
-    if status >= 400:
-        outcome = f"failed with status {status}"
-    elif count is None:
-        outcome = "done"
-    else:
-        outcome = f"done, {count:,} changed"
-    grant.log_action(f"{endpoint.path} {shown!r}", outcome, count)

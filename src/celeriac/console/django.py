@@ -28,6 +28,7 @@ from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
 from celeriac.console.access import Authorize, Grant, Role, check_request, validate_authorize
 from celeriac.console.application import BODY_BYTES_MAX, action_names, console_app
+from celeriac.console.refusals import REFUSAL_HEADERS, login_page, refusal_page, wants_page
 from celeriac.web.security import Access, AsgiApp, RequestError
 
 __all__ = ["console_urls"]
@@ -83,10 +84,7 @@ class _MountedConsole:
         try:
             grant = self._grant(request, path)
         except RequestError as error:
-            if error.status == 401 and path == "/":
-                response = _redirect_to_login(request)
-            else:
-                response = JsonResponse(error.as_json(), status=error.status)
+            response = _refuse(request, path, error)
             add_never_cache_headers(response)
             return response
 
@@ -149,6 +147,18 @@ class _MountedConsole:
                 console.router.redirect_slashes = False
                 self._asgi_app = console
             return self._asgi_app
+
+
+def _refuse(request: Any, path: str, error: RequestError) -> Any:
+    """Return the response for a request that is not admitted."""
+    needs_login = error.status == 401 and path == "/"
+    if wants_page(path, request.headers.get("Accept", "")):
+        html = login_page(_redirect_to_login(request).url) if needs_login else refusal_page(error)
+        return HttpResponse(html, status=error.status, headers=REFUSAL_HEADERS)
+
+    if needs_login:
+        return _redirect_to_login(request)
+    return JsonResponse(error.as_json(), status=error.status)
 
 
 def _redirect_to_login(request: Any) -> Any:

@@ -7,11 +7,14 @@ and invalid ones are refused with an error that names them. It returns JSON data
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Annotated, Any, Literal, get_type_hints
 
 from msgspec import NODEFAULT, Meta, Struct, defstruct
+from msgspec.structs import asdict
+
+from celeriac.console.typed import trimmed
 
 Name = Annotated[str, Meta(min_length=1, max_length=1000, pattern=r"^[^\x00]*$")]
 Time = Annotated[float, Meta(ge=0, le=1e12)]
@@ -28,6 +31,12 @@ class ApiEndpoint(Struct, frozen=True):
     path: str
     handler: Handler
     params: type[Struct]
+    typed: Sequence[str] = ()
+    """The parameters that are names or keys from a form."""
+
+    def arguments(self, params: Struct) -> dict[str, Any]:
+        """Return the handler's arguments for the parameters of a request. Raises InvalidArgument."""
+        return {name: trimmed(name, value) if name in self.typed else value for name, value in asdict(params).items()}
 
 
 def query(path: str) -> Callable[[Handler], ApiEndpoint]:
@@ -35,15 +44,20 @@ def query(path: str) -> Callable[[Handler], ApiEndpoint]:
     return partial(_endpoint, "GET", path)
 
 
-def action(path: str) -> Callable[[Handler], ApiEndpoint]:
-    """Serve a function with POST, which a read-only console refuses. Its parameters come from the JSON body."""
-    return partial(_endpoint, "POST", path)
+def action(path: str, *, typed: Sequence[str] = ()) -> Callable[[Handler], ApiEndpoint]:
+    """Serve a function with POST, which a read-only console refuses. Its parameters come from the JSON body.
+
+    The parameters in `typed` are names or keys that an operator types, and are trimmed. The others are not, so that the
+    buttons of a queue still work if a program has given it a name that ends with a space.
+    """
+    return partial(_endpoint, "POST", path, typed=typed)
 
 
-def _endpoint(method: Literal["GET", "POST"], path: str, handler: Handler) -> ApiEndpoint:
+def _endpoint(method: Literal["GET", "POST"], path: str, handler: Handler, typed: Sequence[str] = ()) -> ApiEndpoint:
     hints = get_type_hints(handler, include_extras=True)
     _, *parameters = inspect.signature(handler).parameters.values()
     fields = [
         (each.name, hints[each.name], NODEFAULT if each.default is each.empty else each.default) for each in parameters
     ]
-    return ApiEndpoint(method, path, handler, defstruct("Params", fields, kw_only=True, forbid_unknown_fields=True))
+    params = defstruct("Params", fields, kw_only=True, forbid_unknown_fields=True)
+    return ApiEndpoint(method, path, handler, params, typed)

@@ -18,11 +18,43 @@ T = TypeVar("T")
 _FIELD = re.compile(r"at `\$\.(?P<invalid>\w+)|(?:unknown|required) field `(?P<field>[^`]{1,100})")
 """Finds the key in an error message of msgspec."""
 
+_PLAIN_WORDS = {
+    r" - at `\$\.\w+`$": "",  # the error begins with this field anyway
+    r" - at `\$\.(.*)`$": r" (in \1)",
+    r"^Object missing required field `\w+`": "it is missing",
+    r"^Object contains unknown field `[^`]*`": "there is no such parameter",
+    r"^Invalid enum value (.*)": r"\1 is not among the choices",
+    r"^Expected `str` of length >= 1\b": "it is empty",
+    r"^Expected `str` matching regex '.*'": "it has a character that is not allowed",
+    r"^Expected": "expected",
+    r" of length <= (\d+)": r" of a length of at most \1",
+    r" <= ": " of at most ",
+    r" >= ": " of at least ",
+    r", got ": ", not ",
+}
+"""Rewrites the error messages of msgspec, in this order. The people who read them have filled in a form."""
+_TYPES = re.compile(r"`(\w+(?: \| \w+)*)`")
+_TYPE_WORDS = {
+    "int": "a whole number",
+    "float": "a number",
+    "str": "a text",
+    "bool": "true or false",
+    "array": "a list",
+    "object": "an object",
+}
+
+
+def _in_plain_words(message: str) -> str:
+    """Turn ``Expected `int` <= 100 - at `$.by``` into ``expected a whole number of at most 100``."""
+    for pattern, replacement in _PLAIN_WORDS.items():
+        message = re.sub(pattern, replacement, message)
+    return _TYPES.sub(lambda found: " or ".join(_TYPE_WORDS.get(name, name) for name in found[1].split(" | ")), message)
+
 
 def _refusal(exc: msgspec.ValidationError, whole: str) -> RequestError:
     named = _FIELD.search(str(exc))
     field = (named["invalid"] or named["field"]) if named else whole
-    return RequestError(field, str(exc)[:300])
+    return RequestError(field, _in_plain_words(str(exc)[:300]))
 
 
 def _refuse_repeated(pairs: Sequence[tuple[str, object]]) -> None:

@@ -83,7 +83,7 @@ def test_the_steps_are_shown_and_the_event_is_sent_once(app, drain, capsys, capl
     else:
         with serving(console_app(app)) as client:
             found = client.get(f"/api/task?id={result.id}").json()
-            body = {"id": result.id, "name": "approval", "value": value, "key": "click"}
+            body = {"id": result.id, "name": "approval", "value_json": json.dumps(value), "key": "click"}
             accepted = [client.post("/api/task/notify", json=body).json()["accepted"] for _ in range(2)]
         state, why, steps = found["state"], found["why"]["text"], [row["name"] for row in found["rows"][1:]]
         assert "task/notify" in caplog.text

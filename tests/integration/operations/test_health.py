@@ -87,11 +87,11 @@ def test_a_worker_is_changed_and_stopped_from_the_console_and_is_not_lost(tmp_pa
             assert post("workers/resize", name=NODE, by=1).is_success
             assert post("workers/add-queue", name=NODE, queue="mail").is_success
             assert post("workers/remove-queue", name=NODE, queue="celery").is_success
-            sent = post("task/send", name="add", args=[40, 7102], queue="mail").json()["id"]
+            sent = post("task/send", name="add", args_json="[40, 7102]", queue="mail").json()["id"]
             assert app.AsyncResult(sent).get(WAIT_S) == 7142
             (found,) = app.operations.workers.list(timeout_s=WAIT_S)
             assert (found.concurrency, found.queues) == (3, ["mail"])
-            assert post("task/send", name="add", args=[1]).status_code == 400
+            assert post("task/send", name="add", args_json="[1]").status_code == 400
             assert post("task/send", name="celery.map").status_code == 404
             assert post("workers/stop", name=NODE).is_success
         eventually(lambda: all(each.has_stopped for each in app.operations.workers.records()), WAIT_S)

@@ -16,7 +16,7 @@ from enum import Enum, auto
 from itertools import takewhile
 from typing import Any, NoReturn, cast
 
-from celeriac._core.model.calls.hidden import MASK, HiddenArguments
+from celeriac._core.model.calls.hidden import MASK, HiddenArguments, masked_reprs
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 from celeriac._core.monitoring.shown_calls import ShownCall, field_of, is_plain, items_of, read_map, text_of
@@ -25,8 +25,11 @@ from celeriac._core.rules.argument_names import ArgumentNames
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _ID_PART_CHARS_MIN = 8
 """A shorter word is not looked for inside an id that is a UUID."""
-_WORD = re.compile(r'(?:([^\W\d]\w*(?:\.\w+)*)=)?(?:"([^"]*)"(?!\S)|(\S*))')
-"""One word of a search: ``timeout``, ``"card declined"``, ``order.id=7`` or ``name="Ada L"``."""
+_WORD = re.compile(r'(?:([^\W\d]\w*(?:\.\w+)*)=)?(?:"((?:[^"]|"")*)"(?!\S)|(\S*))')
+"""One word of a search: ``timeout``, ``"card declined"``, ``order.id=7`` or ``name="Ada L"``.
+
+Between quotes, a quote is written twice.
+"""
 _SIMPLE_TYPES = frozenset({str, int, float, bool, type(None)})
 
 
@@ -105,6 +108,7 @@ class Search:
 
         for word in _WORD.finditer(text or ""):
             key, quoted, plain = word.groups()
+            quoted = quoted and quoted.replace('""', '"')
             if key and plain == "":
                 raise InvalidArgument(field, f'{key}= has no value; write {key}=VALUE, or {key}="" for an empty text')
             if key:
@@ -316,8 +320,9 @@ class Search:
         return self._names[task]
 
     def _masked(self, call: ShownCall) -> ShownCall:
-        hidden = self._hidden_of and self._hidden_of(call.task)
-        return ShownCall(call.task, *hidden.in_reprs(call.args, call.kwargs)) if hidden else call
+        if self._hidden_of is None:
+            return call
+        return ShownCall(call.task, *masked_reprs(self._hidden_of, call.task, call.args, call.kwargs))
 
 
 def _compare_shown(shown: str, path: Sequence[str], value: str) -> Match:
@@ -356,4 +361,22 @@ def find_unquoted_phrase(text: str) -> tuple[str, list[str]] | None:
 def search_word(name: str, value: str) -> str:
     """Return the word that finds the calls in which an argument has this value."""
     needs_no_quotes = re.fullmatch(r"""[^\s"']+""", value)
-    return f"{name}={value}" if needs_no_quotes else f'{name}="{value}"'
+    escaped = value.replace('"', '""')
+    return f"{name}={value}" if needs_no_quotes else f'{name}="{escaped}"'
+
+
+def without_hidden_values(text: str, hidden: HiddenArguments) -> str:
+    """Return search words or a key with `MASK` for each value whose name is hidden, as in ``api_token=********``.
+
+    The plain words after such a value are left out, because they may be the rest of a value that lacks its quotes.
+    """
+    shown = []
+    is_hiding = False
+    for word in _WORD.finditer(text):
+        name = word[1]
+        if name:
+            is_hiding = any(map(hidden.has_name, name.split(".")))
+            shown.append(f"{name}={MASK}" if is_hiding else word[0])
+        elif word[0] and not is_hiding:
+            shown.append(word[0])
+    return " ".join(shown)

@@ -41,7 +41,6 @@ def notify(
     """
     with using_app(invocation) as app:
         load_tasks(app)  # to know which are durable
-        before = app._celeriac.operations.tasks.journal(task_id)
         warning = app._celeriac.operations.tasks.event_warning(task_id, name, value)
         is_accepted = app._celeriac.operations.tasks.notify(task_id, name, value, key=key, force=force)
 
@@ -54,11 +53,6 @@ def notify(
     else:
         click.echo(f"Not sent: the event {name!r} with the key {key!r} was sent before, or the task is over.")
 
-    wait = before and before.wait
     if is_accepted and warning:
         notice(invocation, warning)
-    elif is_accepted and wait and wait.events and name not in wait.events:
-        notice(invocation, f"The task keeps it for later. It now waits for {' or '.join(map(repr, wait.events))}.")
-    elif is_accepted and wait and wait.kind == "sleep":
-        notice(invocation, f"The task keeps it for later. An event does not end its sleep {wait.name!r}.")
     return 0 if is_accepted else EXIT_FAILED

@@ -442,7 +442,7 @@ def pause(
             raise click.UsageError(f"{name} is a task, not a queue; use `queues pause --task {name}`")
 
     for name in names:
-        pauses = _pauses_of(operations, name)
+        pauses = operations.queues.pauses(name)
         # `pause` returns the names of the tasks that the pause of a key does not stop.
         for task in operations.queues.pause(name, key=key):
             click.echo(
@@ -450,9 +450,9 @@ def pause(
                 "Pause their own key, or the task with --task.",
                 err=True,
             )
-        if key is not None and not operations.queues.keys(name, key=key):
-            click.echo(f"No task of the queue {name} waits under that key now.", err=True)
-        has_changed = _pauses_of(operations, name) != pauses
+        if key is not None:
+            _warn_if_key_is_unused(operations, name, key)
+        has_changed = operations.queues.pauses(name) != pauses
         _report_pause(_subject(name, key), is_paused=True, has_changed=has_changed, wants_json=wants_json)
 
     if wants_json:
@@ -473,9 +473,9 @@ def resume(
     operations = open_operations(load_app(invocation))
     for name in names:
         _warn_if_unknown(operations, name)
-        pauses = _pauses_of(operations, name)
+        pauses = operations.queues.pauses(name)
         operations.queues.resume(name, key=key)
-        has_changed = _pauses_of(operations, name) != pauses
+        has_changed = operations.queues.pauses(name) != pauses
         _report_pause(_subject(name, key), is_paused=False, has_changed=has_changed, wants_json=wants_json)
         _show_paused_keys(operations, name)
 
@@ -485,10 +485,16 @@ def resume(
     return 0
 
 
-def _pauses_of(operations: Operations, queue: str) -> tuple[bool, Sequence[str]]:
-    """Return whether a queue is paused, and its paused keys."""
-    is_paused = any(counts.paused for counts in operations.queues.list(queue))
-    return is_paused, operations.queues.paused_keys(queue)
+def _warn_if_key_is_unused(operations: Operations, queue: str, key: str) -> None:
+    """Warn of a key under which nothing waits. It is paused all the same, because a script may prepare a deploy."""
+    try:
+        warning = operations.queues.key_warning(queue, key)
+    except NotFound as error:
+        warning = error.message
+
+    if warning:
+        ending = "" if warning.endswith("?") else "."
+        click.echo(f"{warning[0].upper()}{warning[1:]}{ending}", err=True)
 
 
 def _set_tasks_paused(

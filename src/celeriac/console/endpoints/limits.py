@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Annotated, Any
 
+from msgspec import Meta
+
+from celeriac._core.model.errors import InvalidArgument
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, action, query
-from celeriac.operations.waiting.limits import describe_return_of_calls
+from celeriac.operations.waiting.limits import ListedKey, describe_return_of_calls
+
+_Key = str | list[str | None] | None
+_Digest = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 
 
 @query("limits")
@@ -15,22 +21,42 @@ def limits(cluster: Cluster) -> dict[str, Any]:
     return {"limits": cluster.operations.limits.list()}
 
 
-@action("limits/set")
+@action("limits/set", typed=["rate", "max_concurrency", "key"])
 def set_limit(
     cluster: Cluster,
     name: Name,
     rate: Name | None = None,
-    max_concurrency: int | Literal["unlimited"] | None = None,
-    key: str | list[str | None] | None = None,
+    max_concurrency: int | Name | None = None,
+    key: _Key = None,
+    digest: _Digest | None = None,
 ) -> dict[str, Any]:
     """Change what a limit allows, for one key or for all. A `note` says when that reaches the calls that wait."""
-    has_changed = cluster.operations.limits.set(name, rate=rate, max_concurrency=max_concurrency, key=key)
-    return {"has_changed": has_changed, "note": describe_return_of_calls(cluster.operations.servers.broker_facts())}
+    operations = cluster.operations.limits
+    chosen = _chosen_key(key, digest)
+    warning = operations.key_warning(name, chosen)  # first, because the change makes the key known
+
+    has_changed = operations.set(name, rate=rate, max_concurrency=_concurrency(max_concurrency), key=chosen)
+    note = describe_return_of_calls(cluster.operations.servers.broker_facts())
+    return {"has_changed": has_changed, "note": note, "warning": warning}
 
 
-@action("limits/reset")
-def reset(cluster: Cluster, name: Name, key: str | list[str | None] | None = None) -> dict[str, Any]:
+@action("limits/reset", typed=["key"])
+def reset(cluster: Cluster, name: Name, key: _Key = None, digest: _Digest | None = None) -> dict[str, Any]:
     """Undo a change, and return whether there was one. A `note` says when that reaches the calls that wait."""
-    was_set = cluster.operations.limits.reset(name, key=key)
-    note = describe_return_of_calls(cluster.operations.servers.broker_facts()) if was_set else None
-    return {"was_set": was_set, "note": note}
+    has_changed = cluster.operations.limits.reset(name, key=_chosen_key(key, digest))
+    note = describe_return_of_calls(cluster.operations.servers.broker_facts()) if has_changed else None
+    return {"has_changed": has_changed, "note": note}
+
+
+def _chosen_key(key: _Key, digest: str | None) -> object:
+    """Return the key that an operator has typed, or the one whose row has the button."""
+    if digest is None:
+        return key
+    if key is not None:
+        raise InvalidArgument("digest", "give either `key` or `digest`")
+    return ListedKey(digest)
+
+
+def _concurrency(given: int | str | None) -> Any:
+    """Return the number that a text stands for. `LimitOperations.set` checks whatever else is given."""
+    return int(given) if isinstance(given, str) and given.isdecimal() else given

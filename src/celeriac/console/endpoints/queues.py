@@ -64,8 +64,8 @@ def activity(cluster: Cluster, queue: Name, period: Period = "5m") -> dict[str, 
 
 @query("queues/counts")
 def counts(cluster: Cluster, queue: Name, by: Name | None = None) -> dict[str, Any]:
-    """Return the most frequent waiting tasks of a queue, or values of the argument `by`."""
-    found = cluster.operations.queues.count(queue, by=by)
+    """Return the most frequent tasks, or values of the argument `by`, among those that the tab Waiting has of a queue."""
+    found = cluster.operations.queues.count(queue, WaitingFilter(state="ready"), by=by)
     rows = [{"value": value, "count": count} for value, count in [*found.counts.items()][:_COUNTS_SHOWN]]
     return {**asdict(found), "counts": rows, "total": sum(found.counts.values()), "values": len(found.counts)}
 
@@ -80,7 +80,7 @@ def keys(cluster: Cluster, queue: Name) -> dict[str, Any]:
     return {"keys": rows, "paused": cluster.operations.queues.paused_keys(queue)}
 
 
-@action("queues/move")
+@action("queues/move", typed=["to"])
 def move(
     cluster: Cluster,
     to: Name,
@@ -154,22 +154,33 @@ def _selected(
     return make_action(queue, ids)
 
 
-@action("queues/pause")
-def pause(cluster: Cluster, queue: Name, key: Name | None = None) -> dict[str, Any] | None:
-    """Stop deliveries from a queue, or of one of its keys. Name the tasks that the pause of a key does not stop."""
-    cluster.operations.queues.get(queue)  # refuses an unknown queue
-    not_paused = cluster.operations.queues.pause(queue, key=key)
-    return {"not_paused": not_paused} if not_paused else None
+@action("queues/pause", typed=["key"])
+def pause(cluster: Cluster, queue: Name, key: Name | None = None) -> dict[str, Any]:
+    """Stop deliveries from a queue, or of one of its keys.
+
+    `not_paused` names the tasks that the pause of a key does not stop, and a `warning` says if nothing waits under it.
+    """
+    operations = cluster.operations.queues
+    operations.get(queue)  # refuses an unknown queue
+    warning = "" if key is None else operations.key_warning(queue, key)
+
+    before = operations.pauses(queue)
+    not_paused = operations.pause(queue, key=key)
+    return {"has_changed": operations.pauses(queue) != before, "not_paused": not_paused, "warning": warning}
 
 
-@action("queues/resume")
-def resume(cluster: Cluster, queue: Name, key: Name | None = None) -> None:
+@action("queues/resume", typed=["key"])
+def resume(cluster: Cluster, queue: Name, key: Name | None = None) -> dict[str, Any]:
     """Resume deliveries from a queue, or of one of its keys."""
+    operations = cluster.operations.queues
     # `get` refuses an unknown queue. That check is skipped for a key, because a queue of which nothing but a paused key
     # is left may count as unknown.
     if key is None:
-        cluster.operations.queues.get(queue)
-    cluster.operations.queues.resume(queue, key=key)
+        operations.get(queue)
+
+    before = operations.pauses(queue)
+    operations.resume(queue, key=key)
+    return {"has_changed": operations.pauses(queue) != before}
 
 
 @query("queues/paused-tasks")
@@ -178,10 +189,12 @@ def paused_tasks(cluster: Cluster) -> dict[str, Any]:
     return {"tasks": cluster.operations.queues.paused_tasks()}
 
 
-@action("queues/pause-task")
-def pause_task(cluster: Cluster, task: Name) -> None:
+@action("queues/pause-task", typed=["task"])
+def pause_task(cluster: Cluster, task: Name) -> dict[str, Any]:
     """Let no worker start the task with this name."""
+    was_paused = task in cluster.operations.queues.paused_tasks()
     cluster.operations.queues.pause_task(task)
+    return {"has_changed": not was_paused}
 
 
 @action("queues/resume-task")
@@ -189,7 +202,8 @@ def resume_task(cluster: Cluster, task: Name) -> dict[str, Any]:
     """Let workers start a paused task again. A `note` says when that reaches the calls that wait."""
     was_paused = task in cluster.operations.queues.paused_tasks()
     cluster.operations.queues.resume_task(task)
-    return {"note": describe_return_of_calls(cluster.operations.servers.broker_facts()) if was_paused else None}
+    note = describe_return_of_calls(cluster.operations.servers.broker_facts()) if was_paused else None
+    return {"has_changed": was_paused, "note": note}
 
 
 @action("queues/purge")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
+from celeriac._core.model.calls.hidden import masked_reprs
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.monitoring.search import Match, Search
 from celeriac._core.rules.options import with_reprs
@@ -44,15 +45,19 @@ def schedules(
 
 
 @action("schedules/pause")
-def pause(cluster: Cluster, name: Name) -> None:
+def pause(cluster: Cluster, name: Name) -> dict[str, bool]:
     """Stop sending a periodic task."""
+    before = cluster.app._celeriac.schedules.get(name).entry
     cluster.app._celeriac.schedules.pause(name)
+    return {"has_changed": before is None or before.enabled}
 
 
 @action("schedules/resume")
-def resume(cluster: Cluster, name: Name) -> None:
+def resume(cluster: Cluster, name: Name) -> dict[str, bool]:
     """Resume a periodic task."""
+    before = cluster.app._celeriac.schedules.get(name).entry
     cluster.app._celeriac.schedules.resume(name)
+    return {"has_changed": before is None or not before.enabled}
 
 
 @action("schedules/trigger")
@@ -78,8 +83,8 @@ def _shown_reprs(cluster: Cluster, entry: PeriodicEntry) -> tuple[str, str]:
     puts that text in place of the arguments.
     """
     reprs = saferepr(tuple(entry.args)), saferepr(dict(entry.kwargs))
-    hidden = cluster.operations.tasks.hidden_arguments(entry.task)
-    arguments = dict(zip(("args", "kwargs"), hidden.in_reprs(*reprs), strict=True))
+    masked = masked_reprs(cluster.operations.tasks.hidden_arguments, entry.task, *reprs)
+    arguments = dict(zip(("args", "kwargs"), masked, strict=True))
     shown = with_reprs({**arguments, "options": entry.options})
     return str(shown["args"]), str(shown["kwargs"])
 

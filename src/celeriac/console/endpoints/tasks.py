@@ -12,9 +12,12 @@ from typing import Annotated, Any
 from msgspec import Meta
 from msgspec.structs import asdict
 
+from celeriac._features.durable.journals.events import wait_id_of
+from celeriac._features.durable.journals.views import JournalEntry
 from celeriac.console.as_data import progress_to_dict
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
+from celeriac.console.typed import parse_json
 from celeriac.operations import NotFound, TaskAttempt, TaskDetails, TaskStack
 from celeriac.operations.tasks.details import TEXT_CHARS_MAX
 from celeriac.operations.timeline.frames import application_frames
@@ -106,18 +109,36 @@ def terminate_and_keep(cluster: Cluster, id: Name) -> None:
     cluster.operations.tasks.terminate_and_keep(id)
 
 
-@action("task/notify")
+@action("task/notify", typed=["name"])
 def notify(
-    cluster: Cluster, id: Name, name: Name, value: Any = None, key: Name | None = None, force: bool = False
+    cluster: Cluster,
+    id: Name,
+    name: Name,
+    value_json: str = "",
+    key: Name | None = None,
+    force: bool = False,
+    wait: Name | None = None,
 ) -> dict[str, Any]:
     """Send an event to a durable task.
 
     `key` is an idempotency key. The event is not accepted if one with the same name and key was sent before, or if the
-    task has ended. `force` also sends a value that does not fit the awaited type, and the reply then has a warning.
+    task has ended. `wait` is the id of the wait that the form has shown, and the event is refused once that has ended.
+    `force` also sends a name that looks mistyped, or a value that does not fit, and the reply then has a warning.
     """
     tasks = cluster.operations.tasks
+    value = parse_json("value", value_json, example='"yes" or {"by": "ann"}')
+    if not force:
+        tasks.check_typed_event(id, name, value)
+
     warning = tasks.event_warning(id, name, value)  # first, because the event ends the suspension
-    return {"accepted": tasks.notify(id, name, value, key=key, force=force), "warning": warning}
+    return {"accepted": tasks.notify(id, name, value, key=key, force=force, wait_id=wait), "warning": warning}
+
+
+def _wait_to_dict(wait: JournalEntry | None) -> dict[str, Any] | None:
+    """Return the wait that an event would answer, or None if the task waits for no event."""
+    if wait is None or not wait.events:
+        return None
+    return {"id": wait_id_of(wait.name, wait.started_at), "name": wait.name, "since": wait.started_at}
 
 
 def _durable_to_dict(task: TaskDetails) -> dict[str, Any] | None:
@@ -130,6 +151,7 @@ def _durable_to_dict(task: TaskDetails) -> dict[str, Any] | None:
     return {
         "step_count": len(journal.steps),
         "awaited_events": () if journal.wait is None else journal.wait.events,
+        "wait": _wait_to_dict(journal.wait),
         "event_types": journal.event_types,
         "has_begun": journal.current_message is not None,  # set by the first run
         "end": journal.end,

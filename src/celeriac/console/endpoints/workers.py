@@ -85,10 +85,12 @@ def resize(cluster: Cluster, name: Name, by: Annotated[int, Meta(ge=-100, le=100
     cluster.operations.workers.command(name, "pool_grow" if by > 0 else "pool_shrink", {"n": abs(by)})
 
 
-@action("workers/add-queue")
-def add_queue(cluster: Cluster, name: Name, queue: Name) -> None:
-    """Make a worker consume a queue until it restarts."""
+@action("workers/add-queue", typed=["queue"])
+def add_queue(cluster: Cluster, name: Name, queue: Name) -> dict[str, str]:
+    """Make a worker consume a queue until it restarts. A `warning` says if the queue was not known."""
+    warning = cluster.operations.queues.name_warning(queue)
     cluster.operations.workers.command(name, "add_consumer", {"queue": queue})
+    return {"warning": warning}
 
 
 @action("workers/remove-queue")

@@ -3,8 +3,8 @@
 import { get } from "./api.js";
 import { bulkAction } from "./bulk.js";
 import { h } from "./dom.js";
+import { dateTime, sentence } from "./format.js";
 import { scopeOf, workflowScopeOf } from "./scope.js";
-import { parseJson } from "./send.js";
 import { formAction } from "./widgets.js";
 
 const button = (page, label, options) =>
@@ -79,27 +79,41 @@ export const cancelWorkflowsButton = (page, body, which = "") =>
 // `crypto.randomUUID` is missing on pages that are served without TLS.
 const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
-/** The fields of the form for an event, with the type that the task expects of the event that is named. */
-function eventFields(id, events) {
+/**
+ * The fields of the form for an event, with the wait that it answers and the type that the task expects.
+ * `events` are those that the page shows the task waiting for.
+ */
+function eventFields(page, id, events) {
   const name = h("input", { name: "name", required: true, value: events[0] ?? "" });
+  const waitId = h("input", { name: "wait", type: "hidden" });
+  const about = h("p", { hidden: !events.length }, "Looking up the wait…");
   const expected = h("p", { hidden: true });
-  const force = h("label.choice", h("input", { name: "force", type: "checkbox" }), "Send anyway if it does not fit");
 
-  const showTypes = ({ durable }) => {
+  const show = ({ durable }) => {
+    if (events.length) {
+      const wait = durable?.wait;
+      waitId.value = wait?.id ?? "";
+      about.replaceChildren(wait ? `This answers the wait “${wait.name}”, which began ${dateTime(wait.since)}.` : "The wait has ended.");
+    }
+
     const types = new Map(Object.entries(durable?.event_types ?? {}));
     name.oninput = () => {
       expected.replaceChildren("The task expects ", h("code", types.get(name.value)));
-      expected.hidden = force.hidden = !types.has(name.value);
+      expected.hidden = !types.has(name.value);
     };
     name.oninput();
   };
-  get("task", { id, members_max: 1 }).then(showTypes, () => {}); // the form also works without the type
+
+  // On the task's own page, the form answers the wait that is in view, even if the task has gone on since.
+  if (page.data.task?.id === id) show(page.data.task);
+  else get("task", { id, members_max: 1 }).then(show, (error) => about.replaceChildren(sentence(error.message)));
 
   return [
-    ["Name", [name, h("input", { name: "key", type: "hidden", value: randomKey() })]],
+    about,
+    ["Name", [name, waitId, h("input", { name: "key", type: "hidden", value: randomKey() })]],
     ["Value, as JSON", h("input", { name: "value", autofocus: events.length > 0 })],
     expected,
-    force,
+    h("label.choice", h("input", { name: "force", type: "checkbox" }), "Send anyway if it does not fit"),
   ];
 }
 
@@ -107,11 +121,14 @@ function eventFields(id, events) {
 export const sendEventButton = (page, id, events) =>
   formAction(page, "Send event", {
     title: "Send an event",
-    fields: () => eventFields(id, events),
+    fields: () => eventFields(page, id, events),
     path: "task/notify",
-    body: ({ name, value, key, force }) => ({ id, name, key, force: Boolean(force), value: parseJson(value, "the value is", null) }),
-    done({ accepted, warning }) {
+    body({ name, value, key, force, wait }) {
+      if (events.length && !wait) throw new Error("the event was not sent, because this form shows no wait that it would answer");
+      return { id, name, key, force: Boolean(force), value_json: value, wait: wait || null };
+    },
+    done({ accepted }) {
       if (!accepted) throw new Error("this event has already been sent, or the task is over");
-      return `The event was sent. ${warning}`.trim();
+      return "The event was sent.";
     },
   });

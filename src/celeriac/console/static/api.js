@@ -4,6 +4,9 @@ let clockOffset = 0;
 /** What the enclosing site wants with each POST, such as a token against CSRF. */
 let postHeaders = {};
 
+/** What the server says about the app and the user. Null until `loadInfo` has returned. */
+export let info = null;
+
 /** The server's time in POSIX seconds. */
 export const now = () => Date.now() / 1000 + clockOffset;
 
@@ -32,6 +35,10 @@ async function request(path, options) {
 }
 
 export const get = (path, params = {}) => request(path + queryString(params));
+
+export async function loadInfo() {
+  info = await get("info");
+}
 
 export const post = (path, body) =>
   request(path, { method: "POST", headers: { ...postHeaders, "Content-Type": "application/json" }, body: JSON.stringify(body) });

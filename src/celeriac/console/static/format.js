@@ -21,7 +21,7 @@ export function withoutSharedModule(taskNames) {
   return (text) => text.replace(/^[^(]*/, (names) => names.split(" ").map(shorten).join(" "));
 }
 
-export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1) + (text.endsWith(".") ? "" : ".");
+export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1) + (/[.?]$/.test(text) ? "" : ".");
 
 /** A runtime: "0.4 ms", "1.25 s", "3m 20s". */
 export function duration(seconds) {
@@ -61,4 +61,4 @@ export const clock = (at, interval) =>
   inZone(at, { hour: "2-digit", minute: "2-digit", second: interval < 60 ? "2-digit" : undefined, weekday: interval < 3600 ? undefined : "short" });
 
 /** The search word for the calls in which an argument has this value. */
-export const searchWord = (name, value) => (/^[^\s"']+$/.test(value) ? `${name}=${value}` : `${name}="${value}"`);
+export const searchWord = (name, value) => (/^[^\s"']+$/.test(value) ? `${name}=${value}` : `${name}="${value.replaceAll('"', '""')}"`);

@@ -5,7 +5,7 @@
 // Optionally, `showsErrors` draws it even if its first source fails, `hasMovingRows` keeps it still while the pointer is
 // on a row, `isCostly` repeats its slow requests less often, and `onDrawn` is called after each drawing.
 
-import { get } from "./api.js";
+import { get, info, loadInfo } from "./api.js";
 import { unfinishedNotices } from "./bulk.js";
 import { h, update } from "./dom.js";
 import { restoreFocus, watchFocus } from "./focus.js";
@@ -19,7 +19,7 @@ import task from "./pages/task.js";
 import tasks from "./pages/tasks.js";
 import workers from "./pages/workers.js";
 import workflows from "./pages/workflows.js";
-import { badge, card, empty, go, icon, searchBox, url } from "./widgets.js";
+import { badge, card, empty, go, icon, ignoreSecondClicks, searchBox, url } from "./widgets.js";
 
 const PAGES = new Map(Object.entries({ overview, tasks, task, performance, "task-stats": taskStats, workflows, queues, queue, workers, schedules, limits }));
 const SECTIONS = { overview: "Overview", tasks: "Tasks", performance: "Performance", workflows: "Workflows", queues: "Queues", workers: "Workers", schedules: "Schedules", limits: "Limits" };
@@ -30,7 +30,6 @@ const REST_FACTOR = 5;
 const byId = (id) => document.getElementById(id);
 let page = null;
 let isLive = true;
-let info = null;
 /** The latest counts of the queues, which outlast a change of page. Null until the first have arrived. */
 let depths = null;
 
@@ -157,12 +156,13 @@ function topbar() {
 
 async function start() {
   try {
-    info = await get("info");
+    await loadInfo();
   } catch (error) {
     update(byId("page"), card(null, empty("The console cannot start", sentence(error.message))));
     return;
   }
   watchFocus(byId("page"));
+  ignoreSecondClicks();
   addEventListener("hashchange", open);
   open();
   setInterval(() => {

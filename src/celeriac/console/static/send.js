@@ -3,14 +3,6 @@
 import { h } from "./dom.js";
 import { formAction, url } from "./widgets.js";
 
-export function parseJson(text, subject, missing) {
-  try {
-    return text.trim() ? JSON.parse(text) : missing;
-  } catch {
-    throw new Error(`${subject} not valid JSON`);
-  }
-}
-
 export const sendButton = (page) =>
   page.info.task_names.length > 0 && formAction(page, "Send a task", {
     title: "Send a task",
@@ -21,8 +13,6 @@ export const sendButton = (page) =>
       ["Queue", h("input", { name: "queue", placeholder: "The task's own" })],
     ],
     path: "task/send",
-    body: ({ name, args, kwargs, queue }) => ({
-      name, queue: queue || null, args: parseJson(args, "the positional arguments are", []), kwargs: parseJson(kwargs, "the keyword arguments are", {}),
-    }),
+    body: ({ name, args, kwargs, queue }) => ({ name, queue: queue || null, args_json: args, kwargs_json: kwargs }),
     done: ({ id }) => ["The task was sent. ", h("a", { href: url("task", { id }) }, "Open the task")],
   });

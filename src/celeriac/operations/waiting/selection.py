@@ -20,12 +20,13 @@ from celeriac._core.limits.definitions import joint_digest, limit_keys
 from celeriac._core.limits.lanes import FAIR, LIMIT, ORDER, is_lane_of, keyed_lane, lane_within, limit_lane, pause_lane
 from celeriac._core.model.calls.hidden import HiddenArguments
 from celeriac._core.model.calls.policy import TaskPolicy
-from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.errors import InvalidArgument, NotFound
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 from celeriac._core.model.message import LANE_CHARS_MAX, Message
 from celeriac._core.model.ports import Lanes
 from celeriac._core.monitoring.search import Knows, Match, Search, search_word
 from celeriac._core.monitoring.shown_calls import ShownCall, read_map, without_false_values
+from celeriac._core.rules.options import did_you_mean
 from celeriac._core.wire.saferepr import DEPTH_MAX, saferepr
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of, request_of
@@ -147,6 +148,18 @@ def key_names(policy: TaskPolicy) -> list[str]:
     if policy.limits is not None:
         names += [one.name for group in policy.limits.key_groups for one in group]
     return list(dict.fromkeys(names))
+
+
+def check_key_names(connections: Connections, text: str) -> None:
+    """Raise NotFound if a name in a key is a typo of one that a task has in its key.
+
+    Any other unknown name passes, because a call can bring a key of its own, and the app may lack some tasks.
+    """
+    tasks = connections.app._celeriac.load_tasks().values()
+    known = {name for task in tasks for name in key_names(task._celeriac.policy)}
+    for name in select_lanes(connections, text).key:
+        if name not in known and (hint := did_you_mean(name, known)):
+            raise NotFound("key", f"no task has a key named {name!r}{hint}")
 
 
 def _lane_key_names(policy: TaskPolicy) -> Sequence[str]:

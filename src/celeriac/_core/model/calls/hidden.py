@@ -11,7 +11,7 @@ a parameter with a built-in name has such a policy. The texts of all other calls
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, TypeVar
 
@@ -30,6 +30,8 @@ _DEPTH_MAX = 32
 _TOKEN = re.compile(r"""('(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?)(: )?|(\w+)(=)?|[][(){},]""")
 """One token of a `repr`: a string, with its colon if it is a key; a word, with its ``=`` if it is a keyword; a bracket;
 or a comma. A string may lack its closing quote, because the text may be cut off."""
+_SIGNATURE = re.compile(r"""'task': '([^']+)', 'args': (?=[(\[])|(?<![\w.])([\w.]+)(?=\()""")
+"""What precedes the arguments of a signature, as a dictionary or as in ``shop.pay(7)``. A group has the task's name."""
 
 _Described = TypeVar("_Described", bound=Struct)
 
@@ -130,10 +132,13 @@ class HiddenArguments(Struct, frozen=True):
             if hidden_depth is not None:
                 continue
 
+            if depth <= 0:  # the text may go on after the arguments
+                has_positions = False
+
             if has_positions and depth == 1 and (mark == "," or token.start() == 0):
                 # An argument begins after this token, unless only the end follows, as in ``()`` or ``(1,)``.
                 index += mark == ","
-                hides = self._has_position(index) and text[token.end() :] not in {")", "]", "...)"}
+                hides = self._has_position(index) and not text.startswith((")", "]", "...)"), token.end())
             else:
                 # The name is a key without its quotes, as in ``'password': ``, or a keyword, as in ``password=``.
                 hides = self.has_name(string[1:-1] if colon else equals and word)
@@ -149,6 +154,32 @@ class HiddenArguments(Struct, frozen=True):
 ALL_HIDDEN = HiddenArguments(".*", is_all=True)
 SECRETS = HiddenArguments(_BUILT_IN_NAMES)
 """What is hidden of every task without any setting."""
+
+
+HiddenOf = Callable[[str], HiddenArguments | None]
+"""Returns what to hide of the task with a name."""
+
+
+def masked_reprs(hidden_of: HiddenOf, task: str, args: str, kwargs: str) -> tuple[str, str]:
+    """Return the `repr` of a call's arguments without what is hidden, also of the signatures among them."""
+    hidden = hidden_of(task)
+    if hidden is not None:
+        args, kwargs = hidden.in_reprs(args, kwargs)
+    return in_signatures(hidden_of, args), in_signatures(hidden_of, kwargs)
+
+
+def in_signatures(hidden_of: HiddenOf, text: str) -> str:
+    """Mask the positional arguments of each signature in a `repr` whose task has a hidden parameter.
+
+    All of them are masked, because arguments that are given later come first, and shift the others.
+    """
+    # From the last to the first, so that a change does not move those that are left.
+    for found in reversed([*_SIGNATURE.finditer(text)]):
+        hidden = hidden_of(found[1] or found[2])
+        if hidden is not None and (hidden.positions or hidden.rest_from is not None):
+            rest, _ = replace(hidden, rest_from=0).in_reprs(text[found.end() :], "")
+            text = text[: found.end()] + rest
+    return text
 
 
 def hidden_from_programs(hidden: HiddenArguments | None) -> HiddenArguments | None:

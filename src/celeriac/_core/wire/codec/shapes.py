@@ -15,6 +15,7 @@ from enum import Enum, EnumMeta
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec.structs import replace
 
 from celeriac._core.wire.codec.annotations import models_in, parts_of
 from celeriac._core.wire.serialization.models import is_pydantic
@@ -237,6 +238,18 @@ def describe(shape: Shape) -> str:
         mark = "?" if name in shape.optional else ""
         entries.append(f"{name}{mark}: {describe(field)}")
     return f"{shape.name} {{{', '.join(entries)}}}"
+
+
+def without_booleans_as_numbers(shape: Shape) -> Shape:
+    """Return a shape in which no number may be a boolean. Python counts one as a number, but a person does not."""
+    is_number = shape.name in {"int", "float"}
+    return replace(
+        shape,
+        kinds=tuple(kind for kind in shape.kinds if kind != "bool" or not is_number),
+        members=tuple(map(without_booleans_as_numbers, shape.members)),
+        fields={name: without_booleans_as_numbers(field) for name, field in shape.fields.items()},
+        item=shape.item and without_booleans_as_numbers(shape.item),
+    )
 
 
 def find_misfit(shape: Shape, data: Any, path: str) -> str:

@@ -1,16 +1,8 @@
 import { h } from "../dom.js";
 import { number } from "../format.js";
-import { action, amount, badge, card, empty, formAction, meter, table, url, withNote } from "../widgets.js";
+import { action, amount, badge, card, changedOr, empty, formAction, meter, table, url } from "../widgets.js";
 
 const DIGEST_CHARS = 8;
-
-/** The values of a key, one for each parameter, or null if they are hidden or too long to be shown in full. */
-function valuesOf(limit, use) {
-  if (use.key === null || use.key.endsWith("…")) return null;
-  return limit.by.length > 1 ? JSON.parse(use.key) : [use.key];
-}
-
-const keyOf = (values) => (values.length > 1 ? values : values[0]);
 
 function keyCell(limit, use) {
   if (!use.digest) return h("b", limit.by.length ? `Each ${limit.by.join(", ")}` : "All runs");
@@ -23,33 +15,29 @@ function runningCell(limit, { digest, running, max_concurrency: most }) {
   return isSum ? amount(running) : h("div.progress", h("div.row", `${number(running)} of ${number(most)}`), meter(running / most));
 }
 
-/** A form for one row. Without `values` it changes all keys, and with empty ones it asks for the key. */
-function change(page, limit, label, use, values) {
-  const keyField = (name, index) => [name, h("input", { name: `key${index}`, value: values[index], required: true })];
+/** The form that changes the row `use`, or with `asksForKey` a key that is typed. */
+function change(page, limit, use, asksForKey = false) {
+  const label = asksForKey ? "Change a key" : "Change";
+  const keyField = (name, index) => [name, h("input", { name: `key${index}`, required: true })];
   const fields = () => [
-    ...(values ? limit.by.map(keyField) : []),
+    ...(asksForKey ? limit.by.map(keyField) : [keyCell(limit, use)]),
     ["Rate, such as 600/m or unlimited", h("input", { name: "rate", placeholder: use.rate ?? "unlimited" })],
-    ["Runs at once, or unlimited", h("input", { name: "most", placeholder: use.max_concurrency ?? "unlimited", pattern: "[0-9]+|unlimited" })],
+    ["Runs at once, or unlimited", h("input", { name: "most", placeholder: use.max_concurrency ?? "unlimited" })],
   ];
-  const body = (form) => ({
-    name: limit.name,
-    rate: form.rate.trim() || null,
-    max_concurrency: /^[0-9]+$/.test(form.most) ? Number(form.most) : form.most || null,
-    key: values ? keyOf(limit.by.map((_, index) => form[`key${index}`])) : null,
-  });
-  const done = (answer) => withNote(answer.has_changed ? `${limit.name} was changed.` : `No change: ${limit.name} already had these values.`)(answer);
+
+  const body = (form) => {
+    const values = limit.by.map((_, index) => form[`key${index}`]);
+    const key = asksForKey ? { key: values.length > 1 ? values : values[0] } : { digest: use.digest || null };
+    return { name: limit.name, rate: form.rate || null, max_concurrency: form.most || null, ...key };
+  };
+  const done = changedOr(`${limit.name} was changed.`, `${limit.name} already had these values.`);
   return formAction(page, label, { title: `${label}: ${limit.name}`, fields, path: "limits/set", body, done });
 }
 
 function actions(page, limit, use) {
-  const values = use.digest ? valuesOf(limit, use) : undefined;
-  if (values === null) return null;
-  const body = { name: limit.name, key: values ? keyOf(values) : null };
-  return h(
-    "div.actions",
-    change(page, limit, "Change", use, values),
-    use.is_overridden && action(page, "Reset", { path: "limits/reset", body, done: (answer) => withNote(answer.was_set ? `${limit.name} was reset.` : `No change: ${limit.name} was already reset.`)(answer) }),
-  );
+  const body = { name: limit.name, digest: use.digest || null };
+  const done = changedOr(`${limit.name} was reset.`, `${limit.name} was already reset.`);
+  return h("div.actions", change(page, limit, use), use.is_overridden && action(page, "Reset", { path: "limits/reset", body, done }));
 }
 
 function limitCard(page, limit) {
@@ -63,7 +51,7 @@ function limitCard(page, limit) {
     !page.info.read_only && { title: "", width: 160, cell: (use) => actions(page, limit, use) },
   ];
   const tasks = limit.tasks.map((name) => h("a.chip", { href: url("tasks", { tab: "waiting", task: name }), title: name }, name));
-  const aside = h("div.actions", tasks, limit.by.length > 0 && change(page, limit, "Change a key", limit.use, []));
+  const aside = h("div.actions", tasks, limit.by.length > 0 && change(page, limit, limit.use, true));
   return card(limit.name, table(columns, [limit.use, ...limit.keys], (use) => use.digest), aside);
 }
 

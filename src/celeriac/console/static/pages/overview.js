@@ -29,7 +29,7 @@ function stats({ data: { activity, workers }, depths, hasDepths, info }) {
   const first = activity?.points.find((point) => total(point.runs));
   const rate = first && all / Math.max(activity.interval_s, activity.now - first.at);
   const of = (...fields) => (hasDepths ? sum(depths.flatMap((depth) => fields.map((field) => depth[field]))) : undefined);
-  const isDelayedEstimate = hasDepths && depths.some((depth) => depth.is_estimate && (depth.delayed || depth.timers));
+  const isDelayedEstimate = hasDepths && depths.some((depth) => depth.is_estimate);
   // Like its tab, the tile has the failures that are kept, however old they are. A broker that keeps none leaves only the runs.
   const failed = info.keeps_failures
     ? stat("Failed", url("tasks", { tab: "failed" }), of("failed", "dead"), "kept for a retry", "bad")
@@ -41,7 +41,7 @@ function stats({ data: { activity, workers }, depths, hasDepths, info }) {
     stat("Running", url("tasks", { tab: "running" }), of("running"), workers && count(workers.workers.length, "worker"), "busy"),
     stat("Waiting", url("tasks", { tab: "waiting" }), of("ready", "blocked"), of("blocked") ? `${number(of("blocked"))} of them blocked` : "for a worker", "wait"),
     stat("Delayed", url("tasks", { tab: "delayed" }), isDelayedEstimate ? `~${number(of("delayed"))}` : of("delayed"), "for an ETA or a retry", "muted"),
-    stat("Dead letters", url("tasks", { tab: of("parked") && !of("dead") ? "parked" : "failed" }), of("dead", "parked"), hasDepths && `${number(of("parked"))} parked`, "warn"),
+    stat("Dead letters", url("tasks", { tab: of("parked") && !of("dead") ? "parked" : "failed" }), of("dead"), hasDepths && `and ${count(of("parked"), "parked call")}`, "warn"),
   );
 }
 

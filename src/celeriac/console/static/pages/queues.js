@@ -1,7 +1,7 @@
 import { chart } from "../charts.js";
 import { h } from "../dom.js";
 import { count, number, searchWord, sentence, span } from "../format.js";
-import { action, amount, awaited, badge, card, empty, formAction, meter, stateStyle, table, tabs, taskCell, time, url, withNote } from "../widgets.js";
+import { action, amount, awaited, badge, card, changedOr, empty, formAction, meter, stateStyle, table, tabs, taskCell, time, url } from "../widgets.js";
 
 /** The counts of a queue, each with the tab that lists its tasks. */
 const COUNTS = { ready: ["Ready", "waiting"], blocked: ["Blocked", "waiting"], delayed: ["Delayed", "delayed"], running: ["Running", "running"] };
@@ -16,12 +16,16 @@ function status(page, depth) {
   return workers ? badge(count(workers, "worker"), "good") : badge("No worker", depth.ready ? "bad" : "muted");
 }
 
+const pausedText = (subject) => changedOr(`${subject} was paused.`, "it was already paused.");
+const resumedText = (subject) => changedOr(`${subject} was resumed.`, "it was not paused.");
+
 function actions(page, { queue, paused, ready, blocked, delayed, timers }) {
   const queued = ready + blocked + delayed + timers;
-  const [label, path, done] = paused ? ["Resume", "queues/resume", "resumed"] : ["Pause", "queues/pause", "paused"];
+  const [label, path] = paused ? ["Resume", "queues/resume"] : ["Pause", "queues/pause"];
+  const done = paused ? resumedText(`Queue ${queue}`) : pausedText(`Queue ${queue}`);
   return h(
     "div.actions",
-    page.info.can_pause && action(page, label, { path, body: { queue }, done: () => `Queue ${queue} was ${done}.` }),
+    page.info.can_pause && action(page, label, { path, body: { queue }, done }),
     action(page, "Purge", {
       path: "queues/purge",
       body: { queue },
@@ -35,7 +39,12 @@ function actions(page, { queue, paused, ready, blocked, delayed, timers }) {
 const unknown = (title) => h("span.faint", { title }, "unknown");
 const NO_RATE = "Rates come from samples of the queue, which miss the tasks that pass through while it is nearly empty.";
 const rate = (value) => (value === null ? unknown(NO_RATE) : `${number(value)}/s`);
-const shownCount = (depth, state) => (depth.is_estimate && state !== "running" && depth[state] ? `~${number(depth[state])}` : amount(depth[state]));
+
+function shownCount(depth, state) {
+  // Even no delayed tasks is an estimate, because some may be in the part of a long queue that was not read.
+  const isEstimate = depth.is_estimate && state !== "running" && (depth[state] > 0 || state === "delayed");
+  return isEstimate ? `~${number(depth[state])}` : amount(depth[state]);
+}
 
 const countLink = (depth, field) => h("a", { href: url("tasks", { tab: COUNTS[field][1], queue: depth.queue }) }, shownCount(depth, field));
 
@@ -62,14 +71,14 @@ function pausedTasks(page) {
   if (!page.data.paused) return card("Paused tasks", awaited(page.errors.paused));
 
   const { tasks } = page.data.paused;
-  const resume = (task) => action(page, "Resume", { path: "queues/resume-task", body: { task }, done: withNote(`${task} was resumed.`) });
+  const resume = (task) => action(page, "Resume", { path: "queues/resume-task", body: { task }, done: resumedText(task) });
   const columns = [{ title: "Task", cell: (task) => h("span.name.clip", task) }, { title: "", width: 100, cell: resume }];
   const pause = formAction(page, "Pause a task", {
     title: "Pause a task in all queues",
     fields: () => [["Name of the task", h("input", { name: "task", required: true })]],
     path: "queues/pause-task",
-    body: ({ task }) => ({ task: task.trim() }),
-    done: () => "The task was paused.",
+    body: ({ task }) => ({ task }),
+    done: pausedText("The task"),
   });
   return card("Paused tasks", tasks.length ? table(columns, tasks, (task) => task) : h("p.note", "None."), pause);
 }
@@ -84,7 +93,8 @@ export const queues = {
       { title: "Queue", cell: (depth) => [h("a.name.clip", { href: url("queue", { queue: depth.queue }), title: depth.queue }, depth.queue), status(page, depth)] },
       ...Object.entries(COUNTS).map(counted),
       page.info.keeps_failures && { title: "Failed", class: "number", width: 70, cell: ({ queue, failed }) => h("a", { href: url("tasks", { tab: "failed", queue }) }, amount(failed)) },
-      { title: "Dead letters", class: "number", width: 60, cell: ({ queue, dead, parked }) => h("a", { href: url("tasks", { tab: parked && !dead ? "parked" : "failed", queue }) }, amount(dead + parked)) },
+      { title: "Dead letters", class: "number", width: 60, cell: ({ queue, dead }) => h("a", { href: url("tasks", { tab: "failed", queue }) }, amount(dead)) },
+      page.depths.some((depth) => depth.parked) && { title: "Parked", class: "number", width: 64, cell: ({ queue, parked }) => h("a", { href: url("tasks", { tab: "parked", queue }) }, amount(parked)) },
       ...Object.entries(FIGURES).map(([title, show]) => ({ title, class: "number", width: 80, cell: ({ queue }) => figure(page, queue, show) })),
       !page.info.read_only && { title: "", width: 152, cell: (depth) => actions(page, depth) },
     ];
@@ -120,7 +130,7 @@ function breakdown(page) {
   const content = page.errors.counts
     ? h("p.note", sentence(page.errors.counts.message))
     : [
-        rows.length ? table(columns, rows) : h("p.note", page.data.counts ? "There is nothing to count." : "Loading…"),
+        rows.length ? table(columns, rows) : h("p.note", page.data.counts ? "No task is waiting. Delayed ones are not counted here." : "Loading…"),
         values > rows.length && h("p.note", `These are the largest ${rows.length} of ${number(values)}.`),
         isSample && h("p.note", `Estimated from a sample of ${count(examined, "task")} from all parts of the queue.`),
       ];
@@ -139,13 +149,15 @@ function keyState({ first, is_parked: isParked, paused_as: pausedAs }) {
 
 const keyLink = (page, key) => h("a.mono.clip", { href: url("tasks", { tab: "waiting", queue: page.params.queue, search: key }), title: key }, key);
 
-const pausedText = ({ not_paused: tasks }) =>
-  tasks ? `The key was paused. These tasks go on running, because their calls do not wait by this key: ${tasks.join(", ")}.` : "The key was paused.";
+const pausedKeyText = (answer) => [
+  pausedText("The key")(answer),
+  answer.not_paused.length > 0 && ` These tasks go on running, because their calls do not wait by this key: ${answer.not_paused.join(", ")}.`,
+];
 
 function pauseKeyButton(page, key, isPaused) {
   const body = { queue: page.params.queue, key };
-  if (isPaused) return action(page, "Resume", { path: "queues/resume", body, done: () => "The key was resumed." });
-  return action(page, "Pause", { path: "queues/pause", body, done: pausedText });
+  if (isPaused) return action(page, "Resume", { path: "queues/resume", body, done: resumedText("The key") });
+  return action(page, "Pause", { path: "queues/pause", body, done: pausedKeyText });
 }
 
 function pausedKeys(page, paused) {
@@ -158,7 +170,7 @@ function pausedKeys(page, paused) {
     fields: () => [["Key of fair_by, ordered_by or a limit", h("input", { name: "key", placeholder: "tenant=acme", required: true })]],
     path: "queues/pause",
     body: ({ key }) => ({ queue: page.params.queue, key }),
-    done: pausedText,
+    done: pausedKeyText,
   });
   return card("Paused keys", paused.length ? table(columns, paused, (key) => key) : h("p.note", "None."), pause);
 }

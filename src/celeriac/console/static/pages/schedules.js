@@ -1,13 +1,14 @@
 import { unreadableNotice } from "../bulk.js";
 import { h } from "../dom.js";
 import { dateTime, relative, sentence } from "../format.js";
-import { action, amount, badge, card, empty, searchBox, table, time, url, warnings } from "../widgets.js";
+import { action, amount, badge, card, changedOr, empty, searchBox, table, time, url, warnings } from "../widgets.js";
 
 function entryCell(entry) {
+  const name = h("div.name.whole", h("b", entry.name));
   const error = entry.error && h("div.toned.bad", entry.error);
-  if (!entry.task) return [h("b.name.clip", entry.name), error];
+  if (!entry.task) return [name, error];
   const call = `${entry.task}(${entry.arguments})`;
-  return [h("b.name.clip", entry.name), h("a.mono.faint.two-lines", { href: url("tasks", { tab: "runs", task: entry.task }), title: call }, call), error];
+  return [name, h("a.mono.faint.two-lines", { href: url("tasks", { tab: "runs", task: entry.task }), title: call }, call), error];
 }
 
 function status({ task, paused, overdue_since: overdue }, found) {
@@ -25,15 +26,16 @@ function nextRuns({ next_runs_at: [next, ...later], overdue_since: overdue }) {
 }
 
 function actions(page, { name, paused, task }) {
-  const [label, path, done] = paused ? ["Resume", "schedules/resume", "resumed"] : ["Pause", "schedules/pause", "paused"];
+  const [label, path] = paused ? ["Resume", "schedules/resume"] : ["Pause", "schedules/pause"];
+  const done = paused ? changedOr(`${name} was resumed.`, `${name} was not paused.`) : changedOr(`${name} was paused.`, `${name} was already paused.`);
   return task && h(
     "div.actions",
     action(page, "Run now", {
       path: "schedules/trigger",
       body: { name },
-      done: ({ id }) => [`${name} was sent. `, h("a", { href: url("task", { id }) }, "Open the task")],
+      done: ({ id }) => [`${name} was sent. This does not count as a scheduled run. `, h("a", { href: url("task", { id }) }, "Open the task")],
     }),
-    action(page, label, { path, body: { name }, done: () => `${name} was ${done}.` }),
+    action(page, label, { path, body: { name }, done }),
   );
 }
 
@@ -52,8 +54,8 @@ export default {
       { title: "Schedule", width: 184, cell: ({ schedule }) => h("div.mono.whole", schedule) },
       { title: "Status", width: 132, cell: (entry) => status(entry, found) },
       { title: "Next runs", width: 150, cell: nextRuns },
-      { title: "Last run", width: 108, cell: lastRun },
-      { title: "Runs", class: "number", width: 72, cell: ({ runs }) => amount(runs ?? 0) },
+      { title: "Last scheduled", width: 108, cell: lastRun },
+      { title: "Scheduled runs", class: "number", width: 92, cell: ({ runs }) => amount(runs ?? 0) },
       !page.info.read_only && { title: "", width: 176, cell: (entry) => actions(page, entry) },
     ];
     const none = page.params.search ? empty("No periodic tasks match") : empty("There are no periodic tasks", "Add them to ", h("code", "beat_schedule"), ", or with ", h("code", "celeriac schedule add"), ".");

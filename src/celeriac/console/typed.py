@@ -1,0 +1,63 @@
+"""Reading what an operator has typed into a form.
+
+The pages send such text unchanged. A browser has only one kind of number, so it would turn ``1234567890123456789``
+into ``1234567890123456800``, and ``10.0`` into ``10``.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import Counter
+from typing import Any
+
+from celeriac._core.model.errors import InvalidArgument
+
+
+def parse_json(field: str, text: str, *, example: str) -> Any:
+    """Return the value of a JSON text, or None if the text is blank. Raises InvalidArgument, which shows `example`."""
+    if not text.strip():
+        return None
+
+    try:
+        return json.loads(text, parse_float=_finite, parse_constant=_finite, object_pairs_hook=_without_repeated_keys)
+    except json.JSONDecodeError as error:
+        problem = f"it is not valid JSON at character {error.pos + 1}"
+    except RecursionError:
+        problem = "it is nested too deeply"
+    except _Unfaithful as error:
+        problem = str(error)
+    except ValueError:  # Python limits the digits of an integer
+        problem = "it has a number with too many digits"
+    raise InvalidArgument(field, f"{problem}; write it as in {example}")
+
+
+class _Unfaithful(Exception):  # noqa: N818 - never leaves this module
+    """The text can be parsed, but its value would not be what was typed."""
+
+
+def _finite(text: str) -> float:
+    number = float(text)
+    if not math.isfinite(number):
+        raise _Unfaithful(f"{text[:30]} is not a finite number")
+    return number
+
+
+def _without_repeated_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    for key, count in Counter(key for key, _ in pairs).items():
+        if count > 1:
+            raise _Unfaithful(f"it has the key {key[:100]!r} {count} times")
+    return dict(pairs)
+
+
+def trimmed(field: str, value: Any) -> Any:
+    """Return a name, or a list of names, without spaces at the ends. Raises InvalidArgument if nothing is left."""
+    if isinstance(value, list):
+        return [trimmed(field, each) for each in value]
+    if not isinstance(value, str):
+        return value
+
+    # A blank name must not count as a missing one, which often stands for everything.
+    if value.isspace():
+        raise InvalidArgument(field, "it has only spaces; type a value")
+    return value.strip()
