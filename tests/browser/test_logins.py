@@ -67,3 +67,19 @@ def test_behind_a_bare_proxy_pass_the_page_loads_and_an_action_works_or_says_why
             expect(page.locator("tr", has_text="celery")).to_contain_text("Paused")
         else:
             expect(page.locator("#toasts")).to_contain_text(f"add tasks.test:{port} with --allow-host")
+
+
+@pytest.mark.parametrize("kind", ["nginx", "asgi"])
+def test_a_link_survives_the_login_and_a_user_without_a_role_is_told_so(browser, tmp_path, kind):
+    expected = {"reader": "Queue", "stranger": "No access"}
+    with site_with_login(kind, tmp_path) as site:
+        for user, heading in expected.items():
+            with closing(browser.new_context(http_credentials={"username": user, "password": "password"})) as context:
+                page = context.new_page()
+                page.goto(f"{site.url}#/queue?queue=celery&by=tenant")
+                if site.is_django:
+                    page.get_by_label("Username").fill(user)
+                    page.get_by_label("Password").fill("password")
+                    page.get_by_role("button", name="Log in").click()
+                expect(page.locator("h1")).to_have_text(heading)
+                assert page.url == f"{site.url}#/queue?queue=celery&by=tenant"

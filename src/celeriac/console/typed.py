@@ -32,7 +32,7 @@ def parse_json(field: str, text: str, *, example: str) -> Any:
     raise InvalidArgument(field, f"{problem}; write it as in {example}")
 
 
-class _Unfaithful(Exception):  # noqa: N818 - never leaves this module
+class _Unfaithful(Exception):
     """The text can be parsed, but its value would not be what was typed."""
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 import msgspec
 from msgspec import Struct
@@ -11,6 +12,7 @@ from celeriac._client.hidden import hidden_of
 from celeriac._client.protocols import AppLike
 from celeriac._core.execution.chords import ChordPosition, chord_position, skipped_positions
 from celeriac._core.model.calls.call import RequestFields
+from celeriac._core.model.calls.hidden import in_signatures
 from celeriac._core.model.errors import CeleriacError, InvalidArgument
 from celeriac._core.model.message import DeadLetter, Head, Message, Priority
 from celeriac._core.model.workflows.derived_ids import is_derived
@@ -103,18 +105,19 @@ def error_text(letter: DeadLetter) -> str:
 
 
 def describe_message(app: AppLike, message: Message) -> TaskMessage:
-    """Return the call that a message holds, without its hidden arguments."""
+    """Return the call that a message holds, without its hidden arguments, which its sender may not have masked."""
     head = head_of(message)
-    hidden = hidden_of(app, head.task, has_positional=head.argsrepr not in {"", "()", "[]"})
-    head = hidden.in_fields(head)  # its sender may not have hidden them
+    has_positional = head.argsrepr not in {"", "()", "[]"}
+    args, kwargs = hidden_of(app, head.task, has_positional=has_positional).in_reprs(head.argsrepr, head.kwargsrepr)
+    hidden_of_task = partial(hidden_of, app)
 
     return TaskMessage(
         id=message.id,
         task=message.task,
         name=head.shadow or head.task,
         queue=message.queue,
-        args=head.argsrepr,
-        kwargs=head.kwargsrepr,
+        args=in_signatures(hidden_of_task, args),
+        kwargs=in_signatures(hidden_of_task, kwargs),
         priority=message.priority,
         retries=head.retries,
         parent_id=head.parent_id,

@@ -180,7 +180,7 @@ def test_tools_without_the_code_refuse_a_value_that_does_not_fit_unless_forced(a
     drain(app)
     with Celeriac("tools", broker=app.conf.broker_url) as tools, serving(console_app(tools)) as client:
         assert client.get(f"/api/task?id={result.id}").json()["durable"]["event_types"] == {"sizes": "list[int]"}
-        body = {"id": result.id, "name": "sizes", "value": ["1"]}
+        body = {"id": result.id, "name": "sizes", "value_json": '["1"]'}
         refusal = client.post("/api/task/notify", json=body)
         assert (refusal.status_code, "value[0] must be int, not a string" in refusal.text) == (400, True)
         assert main(["notify", result.id, "sizes", '["1"]'], app=tools) == 2

@@ -16,7 +16,7 @@ from enum import Enum, auto
 from itertools import takewhile
 from typing import Any, NoReturn, cast
 
-from celeriac._core.model.calls.hidden import MASK, HiddenArguments, masked_reprs
+from celeriac._core.model.calls.hidden import MASK, HiddenArguments, HiddenOf, masked_reprs
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 from celeriac._core.monitoring.shown_calls import ShownCall, field_of, is_plain, items_of, read_map, text_of
@@ -96,7 +96,7 @@ class Search:
         text: str | None,
         load_tasks: LoadTasks = dict,
         field: str = "search",
-        hidden_of: Callable[[str], HiddenArguments | None] | None = None,
+        hidden_of: HiddenOf | None = None,
     ) -> None:
         self._hidden_of = hidden_of
         self._load_tasks = load_tasks

@@ -1,0 +1,170 @@
+"""An operator's forms and buttons do what was typed, once."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from celeriac import Celeriac, Limit, durable
+from celeriac.testing import start_worker
+from support.console import look
+from support.waiting import WAIT_S, eventually
+
+playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`")
+expect = playwright.expect
+expect.set_options(timeout=WAIT_S * 1000)
+
+pytestmark = pytest.mark.proof
+
+SCHEDULE = "reconcile-payments-of-all-tenants"
+
+
+@pytest.fixture
+def shop(tmp_path) -> Iterator[Celeriac]:
+    with Celeriac("shop", broker=f"sqlite:///{tmp_path}/celeriac.db", set_as_current=False) as app:
+        app.conf.worker_task_history = True
+        app.conf.beat_schedule = {SCHEDULE: {"task": "echo", "schedule": 86400}}
+        app.task(name="echo", shared=False)(lambda *args: repr(args))
+        app.task(name="export", fair_by="tenant", shared=False)(lambda tenant: None)
+        app.task(name="call", limits=[Limit("calls", rate="9/s", by="api_token")], shared=False)(lambda api_token: None)
+
+        @app.task(name="order", durable=True, shared=False)
+        def order():
+            return repr([durable.wait_for("approval"), durable.wait_for("approval")])
+
+        yield app
+
+
+@pytest.fixture
+def worker(shop) -> Iterator[None]:
+    with start_worker(shop, perform_ping_check=False):
+        yield
+
+
+def submit(page, label: str) -> None:
+    page.get_by_role("dialog").get_by_role("button", name=label).click()
+
+
+def posts_of(page) -> list[str]:
+    """Return a list to which the path of each action is added."""
+    paths = []
+    page.on("request", lambda sent: sent.method == "POST" and paths.append(sent.url.partition("/api/")[2]))
+    return paths
+
+
+def test_a_task_gets_the_numbers_that_were_typed_in_the_queue_that_was_meant(shop, worker, page):
+    page.goto("#/tasks?task=echo")
+    page.get_by_role("button", name="Send a task").click()
+    page.get_by_label("Positional arguments").fill("[1234567890123456789, 10.0]")
+    page.get_by_role("dialog").get_by_label("Queue").fill("celery ")
+    submit(page, "Send a task")
+    page.get_by_role("link", name="Open the task").click()
+    expect(page.locator("dl.values")).to_contain_text("'(1234567890123456789, 10.0)'")
+
+
+@pytest.mark.parametrize("address", ["#/task?id={}", "#/workflows"], ids=["page", "row"])
+def test_of_two_forms_for_one_wait_only_the_first_is_sent(shop, worker, page, address):
+    result = shop.tasks["order"].delay()
+    tabs = [page, page.context.new_page()]
+    for tab in tabs:
+        tab.goto(address.format(result.id))
+        expect(tab.locator("#page .badge").first).to_have_text("Suspended")
+        tab.get_by_role("button", name="Send event").click()
+        expect(tab.get_by_role("dialog")).to_contain_text("answers the wait “approval”")
+        tab.get_by_label("Value, as JSON").fill("10.0")
+
+    page.get_by_role("dialog").get_by_label("Name").fill("aproval")
+    submit(page, "Send event")
+    expect(page.get_by_role("dialog")).to_contain_text("did you mean 'approval'?")
+    look(page, "event-typo")
+    page.get_by_role("dialog").get_by_label("Name").fill("approval")
+    submit(page, "Send event")
+    eventually(lambda: getattr(shop.operations.tasks.journal(result.id).wait, "name", "") == "approval#2", WAIT_S)
+
+    submit(tabs[1], "Send event")
+    expect(tabs[1].get_by_role("dialog")).to_contain_text("it has ended, so the event was not sent")
+    result.notify("approval", "second")
+    assert result.get(WAIT_S) == "[10.0, 'second']"
+
+
+def test_a_double_click_is_one_action(shop, page):
+    posts = posts_of(page)
+    page.goto("#/schedules")
+    page.get_by_role("button", name="Run now").dblclick()
+    expect(page.locator("#toasts")).to_contain_text("was sent")
+
+    # The second click comes when the button has already turned into its opposite.
+    page.goto("#/queues")
+    page.get_by_role("button", name="Pause", exact=True).click()
+    expect(page.get_by_role("button", name="Resume")).to_be_visible()
+    page.mouse.down(click_count=2)
+    page.mouse.up(click_count=2)
+
+    page.get_by_role("button", name="Pause a task").dblclick()
+    expect(page.get_by_role("dialog")).to_have_count(1)
+    assert posts == ["schedules/trigger", "queues/pause"]
+    counts = shop.operations.queues.get("celery")
+    assert (counts.waiting, counts.paused) == (1, True)
+
+
+def test_a_click_does_nothing_while_its_request_is_under_way(page):
+    held = []
+    page.route("**/api/schedules/trigger", lambda route: held.append(route))
+    posts = posts_of(page)
+    page.goto("#/schedules")
+    page.get_by_role("button", name="Run now").click()
+    with page.expect_response("**/api/schedules"):  # a refresh gives the button a new handler
+        pass
+    page.get_by_role("button", name="Run now").click()
+    held[0].continue_()
+    expect(page.locator("#toasts")).to_contain_text("was sent")
+    assert posts == ["schedules/trigger"]
+
+
+def test_a_pause_says_if_somebody_else_was_faster(shop, page):
+    shop.send_task("echo")
+    page.goto("#/queues")
+    page.get_by_role("button", name="Pause", exact=True).wait_for()
+    page.get_by_role("button", name="Live").click()
+    shop.operations.queues.pause("celery")
+    page.get_by_role("button", name="Pause", exact=True).click()
+    expect(page.locator("#toasts")).to_have_text("No change: it was already paused.")
+
+
+def test_the_limit_of_a_hidden_key_is_reset(shop, page):
+    shop.operations.limits.set("calls", key="s3cr3t", rate="1/m")
+    page.goto("#/limits")
+    page.get_by_role("row").filter(has_text="hidden").get_by_role("button", name="Reset").click()
+    expect(page.locator("#toasts")).to_contain_text("calls was reset")
+    assert shop.operations.limits.use("calls", "s3cr3t").rate == "9/s"
+
+
+def test_the_chip_of_a_value_with_a_quote_finds_its_task(shop, page):
+    for tenant in ('27" screen', "acme"):
+        shop.tasks["export"].delay(tenant)
+    page.goto("#/tasks?tab=waiting")
+    page.locator("a.chip.value", has_text="screen").click()
+    expect(page.locator("#page tbody tr")).to_have_count(1)
+    expect(page.locator("#page tbody tr")).to_contain_text('27" screen')
+
+
+def test_parked_calls_are_no_dead_letters(shop, worker, page):
+    shop.send_task("unknown")
+    page.goto("#/queues")
+    expect(page.locator('td[data-label="Parked"]')).to_have_text("1")
+    expect(page.locator('td[data-label="Dead letters"]')).to_have_text("0")
+    look(page, "parked")
+
+
+def test_an_empty_history_does_not_advise_a_setting_that_is_made(page):
+    page.goto("#/tasks?tab=runs")
+    expect(page.locator(".empty")).to_contain_text("The task history is turned on")
+
+
+def test_the_name_of_a_schedule_is_shown_in_full(page):
+    page.goto("#/schedules")
+    name = page.locator(".name", has_text=SCHEDULE)
+    name.wait_for()
+    look(page, "schedules")
+    assert name.evaluate("each => each.scrollWidth <= each.clientWidth")
