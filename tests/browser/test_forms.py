@@ -110,7 +110,11 @@ def test_a_double_click_is_one_action(shop, page):
 
 def test_a_click_does_nothing_while_its_request_is_under_way(page):
     held = []
-    page.route("**/api/schedules/trigger", lambda route: held.append(route))
+
+    def hold(route):
+        held.append(route)
+
+    page.route("**/api/schedules/trigger", hold)
     posts = posts_of(page)
     page.goto("#/schedules")
     page.get_by_role("button", name="Run now").click()

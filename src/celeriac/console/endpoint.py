@@ -47,8 +47,8 @@ def query(path: str) -> Callable[[Handler], ApiEndpoint]:
 def action(path: str, *, typed: Sequence[str] = ()) -> Callable[[Handler], ApiEndpoint]:
     """Serve a function with POST, which a read-only console refuses. Its parameters come from the JSON body.
 
-    The parameters in `typed` are names or keys that an operator types, and are trimmed. The others are not, so that the
-    buttons of a queue still work if a program has given it a name that ends with a space.
+    The parameters in `typed` are names or keys that an operator types, and are trimmed. The others are not, because a
+    button sends a name as it is stored, and that may end with a space.
     """
     return partial(_endpoint, "POST", path, typed=typed)
 

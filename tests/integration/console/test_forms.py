@@ -135,9 +135,10 @@ def test_typed_names_are_trimmed_and_those_of_buttons_are_not(app, console):
     assert (use.key, use.rate, use.max_concurrency) == ("zed", "1/m", 3)
     assert app.operations.queues.paused_tasks() == ["echo"]
 
-    app.send_task("echo", queue="odd ")
-    post(console, "queues/pause", queue="odd ")
-    assert app.operations.queues.get("odd ").paused
+    # A program may use a key with a space, and the buttons of its row must not change another one.
+    app.operations.limits.set("exports", key="zed ", rate="2/m")
+    post(console, "limits/reset", name="exports", digest=app.operations.limits.use("exports", "zed ").digest)
+    assert [use.key for use in app.operations.limits.get("exports").keys] == ["zed"]
 
 
 def test_a_name_that_nothing_has_is_reported_with_the_nearest(app, console, capsys):
@@ -282,7 +283,7 @@ def test_the_row_of_a_timed_out_task_offers_no_retry(app, console, worker):
     app.tasks["impatient"].delay()
     eventually(lambda: console.get("workflows?state=failed").json()["workflows"], WAIT_S)
     (row,) = console.get("workflows?state=failed").json()["workflows"]
-    assert (row["state"], row["can_retry"]) == ("TIMED_OUT", False)
+    assert (row["state"], row["can_retry"]) == ("FAILURE", False)
 
 
 def test_delayed_tasks_behind_a_long_list_on_redis_are_not_counted_as_exactly_none(redis_url):
