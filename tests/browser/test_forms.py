@@ -156,7 +156,7 @@ def test_the_chip_of_a_value_with_a_quote_finds_its_task(shop, page):
 def test_parked_calls_are_no_dead_letters(shop, worker, page):
     shop.send_task("unknown")
     page.goto("#/queues")
-    expect(page.locator('td[data-label="Parked"]')).to_have_text("1")
+    expect(page.get_by_role("link", name="1 parked")).to_be_visible()
     expect(page.locator('td[data-label="Dead letters"]')).to_have_text("0")
     look(page, "parked")
 

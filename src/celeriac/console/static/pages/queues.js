@@ -48,6 +48,8 @@ function shownCount(depth, state) {
 
 const countLink = (depth, field) => h("a", { href: url("tasks", { tab: COUNTS[field][1], queue: depth.queue }) }, shownCount(depth, field));
 
+const parkedLink = ({ queue, parked }) => parked > 0 && h("div", h("a", { href: url("tasks", { tab: "parked", queue }) }, `${number(parked)} parked`));
+
 function emptyIn({ depth, empty_in_s: seconds, growth_per_s: growth }) {
   if (!depth.ready && !depth.blocked) return "–";
   if (seconds !== null) return span(seconds);
@@ -90,11 +92,10 @@ export const queues = {
   render(page) {
     const counted = ([field, [title]]) => ({ title, class: "number", width: field === "ready" ? 96 : 72, cell: (depth) => countLink(depth, field) });
     const columns = [
-      { title: "Queue", cell: (depth) => [h("a.name.clip", { href: url("queue", { queue: depth.queue }), title: depth.queue }, depth.queue), status(page, depth)] },
+      { title: "Queue", cell: (depth) => [h("a.name.clip", { href: url("queue", { queue: depth.queue }), title: depth.queue }, depth.queue), status(page, depth), parkedLink(depth)] },
       ...Object.entries(COUNTS).map(counted),
       page.info.keeps_failures && { title: "Failed", class: "number", width: 70, cell: ({ queue, failed }) => h("a", { href: url("tasks", { tab: "failed", queue }) }, amount(failed)) },
       { title: "Dead letters", class: "number", width: 60, cell: ({ queue, dead }) => h("a", { href: url("tasks", { tab: "failed", queue }) }, amount(dead)) },
-      page.depths.some((depth) => depth.parked) && { title: "Parked", class: "number", width: 64, cell: ({ queue, parked }) => h("a", { href: url("tasks", { tab: "parked", queue }) }, amount(parked)) },
       ...Object.entries(FIGURES).map(([title, show]) => ({ title, class: "number", width: 80, cell: ({ queue }) => figure(page, queue, show) })),
       !page.info.read_only && { title: "", width: 152, cell: (depth) => actions(page, depth) },
     ];
