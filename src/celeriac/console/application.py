@@ -258,7 +258,8 @@ def _responder(cluster: Cluster, endpoint: ApiEndpoint) -> Callable[[Request], A
             # Also after an error, because the action may have been carried out in part.
             cluster.forget()
             count = answer.get("count") if isinstance(answer, dict) else None
-            log_action(cluster.app, request.scope["celeriac.grant"], endpoint.path, params, status=status, count=count)
+            grant = request.scope["celeriac.grant"]
+            log_action(cluster.operations, grant, endpoint.path, params, status=status, count=count)
         return response
 
     async def run(params: msgspec.Struct) -> tuple[Response, object]:

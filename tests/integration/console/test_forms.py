@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -212,6 +213,17 @@ def test_a_second_cancellation_changes_nothing_although_no_worker_has_ended_the_
         assert "changes nothing" in refusal(console, "task/revoke", id=task_id)
         main(["cancel", task_id], app=app)
         assert "changes nothing" in "".join(capsys.readouterr())
+
+
+def test_a_second_cancellation_of_a_running_task_changes_nothing(app, console):
+    may_end = threading.Event()
+    held = app.task(name="held", shared=False)(lambda: may_end.wait(WAIT_S))
+    with start_worker(app, pool="threads", perform_ping_check=False):
+        task_id = held.delay().id
+        eventually(lambda: app.operations.tasks.describe(task_id).running, WAIT_S)
+        post(console, "task/revoke", id=task_id)
+        assert "changes nothing" in refusal(console, "task/revoke", id=task_id)
+        may_end.set()
 
 
 @pytest.mark.parametrize("app", [{}, {"task_hidden_arguments": ["*_token"]}], indirect=True, ids=["built-in", "set"])
