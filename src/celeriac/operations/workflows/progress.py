@@ -14,6 +14,7 @@ from celeriac._features.durable.journals.store import StoredJournal
 from celeriac._features.durable.rules.entries import sent_calls
 from celeriac._features.durable.rules.records import Journal, SentCall
 from celeriac.operations.connections import Connections
+from celeriac.operations.failed.obstacles import find_obstacle
 from celeriac.operations.tasks.details import result_text
 from celeriac.operations.undos import name_done_undos, name_undos, owing_journals_of, why_not_revoked
 from celeriac.operations.workflows.calls import awaited_call, find_retried_member, unfinished_members
@@ -35,7 +36,7 @@ def with_undos(row: WorkflowSummary, stored: StoredJournal) -> WorkflowSummary:
     row = replace(
         row,
         has_given_up=journal.has_given_up,
-        can_retry=row.can_retry and not journal.has_given_up,
+        can_retry=row.can_retry and find_obstacle(stored) is None,
         can_cancel=not why_not_revoked(journal, terminate=False),
     )
     member_count = sum(len(sent.task_ids) for sent in sent_calls(journal).values())
