@@ -127,7 +127,7 @@ def test_a_suspended_task_shows_its_steps_and_is_notified(shop, page, drain):
     expect(page.get_by_label("Name")).to_have_value("approval")
     page.get_by_label("Value, as JSON").fill("ann")
     page.keyboard.press("Enter")
-    expect(page.get_by_text("The value is not valid JSON")).to_be_visible()
+    expect(page.get_by_text("Value: it is not valid JSON")).to_be_visible()
     page.get_by_label("Value, as JSON").fill('{"by": "ann"}')
     # Two submissions at once, as after a double click that the disabled button did not stop.
     page.locator("dialog form").evaluate(
