@@ -70,7 +70,9 @@ def statuses(client: httpx.Client, routes) -> dict[str, object]:
         response = client.request(
             method, path, params={"unknown": 1}, json={"unknown": 1} if method == "POST" else None
         )
-        is_served = response.status_code == 200 or (response.status_code == 400 and "`unknown`" in response.text)
+        is_served = response.status_code == 200 or (
+            response.status_code == 400 and "no such parameter" in response.text
+        )
         found[path] = "served" if is_served else response.status_code
     return found
 

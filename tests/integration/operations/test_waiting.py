@@ -134,7 +134,9 @@ def test_one_tenant_is_found_and_its_tasks_are_moved_run_now_and_deleted(app, dr
                 }.items()
             )
     acme = sorted([*ready[:2], *ready[3:5], delayed[0]])
-    assert (counts, moved, made_ready, deleted) == ({"acme": 5, "other": 3}, 5, 1, 2)
+    # The console's counts link to the tab Waiting, which has no delayed tasks.
+    assert counts == ({"acme": 4, "other": 2} if way == "console" else {"acme": 5, "other": 3})
+    assert (moved, made_ready, deleted) == (5, 1, 2)
     assert sorted(task_id for task_id, sent in found if sent) == acme
     assert len(drain(app, "slow", "celery")) == 5
     assert [app.AsyncResult(each).get(WAIT_S) for each in acme] == [["slow", None]] * 5
