@@ -124,7 +124,7 @@ class Cell:
             report = workflows.cancelling(self.id).run()
         assert (report.count, report.workflow_count, report.skipped) == (1, 1, {})
 
-    def expected_state(self, situation: str) -> str:
+    def expected_state(self, situation: str, *, has_history: bool) -> str:
         """Return the state of the whole workflow in a situation."""
         state = state_of_subject(self.kind, situation)
         assert state is not None
@@ -132,12 +132,14 @@ class Cell:
             return state
         if (self.kind, state) == ("nested", "DEAD"):  # each caller raises the rejection in its turn
             return state
+        if (self.kind, state, has_history) == ("durable step", "SUSPENDED", True):  # the step stands for its chain
+            return state
         return "FAILURE" if state in FAILED else "RUNNING"
 
     def check(self, situation: str, *, has_history: bool) -> None:
         """Assert that the list, `describe`, `why`, the timeline and the graph agree with a situation."""
         operations = self.app.operations
-        state = self.expected_state(situation)
+        state = self.expected_state(situation, has_history=has_history)
         rows = rows_of(self.app) | rows_of(self.app, state="succeeded")
         details = operations.tasks.describe(self.id)
         timeline = operations.timelines.read(self.id)
@@ -160,7 +162,10 @@ class Cell:
         assert not bare_ids_in(why.sentence)
         assert (timeline.failure is not None) == (state in FAILED)
         assert (timeline.retrying is not None) == (situation in {"retry", "step retry"})
-        assert (why.kind == "suspended") == (state == "SUSPENDED")
+        if is_canvas and state == "SUSPENDED":
+            assert why.kind == "earlier_step"
+        else:
+            assert (why.kind == "suspended") == (state == "SUSPENDED")
         assert any(step.can_retry for step in graph.failed) == (state in FAILED)
 
         # The node of the last task of a canvas is that task alone, so its state differs until it is sent.

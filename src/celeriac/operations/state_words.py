@@ -19,6 +19,8 @@ UNFINISHED = "UNFINISHED"
 """The state of a durable call that its task has left without an outcome."""
 REPLACED = "REPLACED"
 """The state of a run in a timeline whose task has replaced itself."""
+NOT_RUN = "NOT_RUN"
+"""What a graph counts a step as whose result is only the failure of an earlier one."""
 
 MESSAGE_STATES: Mapping[str, str] = {"ready": QUEUED, "delayed": SCHEDULED, "claimed": RESERVED}
 """The state of a task, by that of its message in the broker."""
@@ -41,6 +43,7 @@ STATE_WORDS: Mapping[str, str] = {
     TIMED_OUT: "timed out",
     UNFINISHED: "unfinished",
     REPLACED: "replaced",
+    NOT_RUN: "not run",
 }
 
 

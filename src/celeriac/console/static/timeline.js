@@ -12,7 +12,7 @@ import { card, idLink, stateBadge, stateStyle } from "./widgets.js";
 
 const KINDS = { workflow: "Workflow", step: "Step", loop: "Loop", sleep: "Sleep", wait_for: "Wait", call: "Call", event: "Event", task: "Task" };
 const WAIT_KINDS = ["sleep", "wait_for"];
-const MARKS = { retry: "Retried", crash: "Crashed", failure: "Failed, and was retried" };
+const MARKS = { retry: "Retried", crash: "Crashed", failure: "Failed" };
 const MEMBERS_MAX = 1000;
 const MORE_MEMBERS_FACTOR = 10;
 const TICK_COUNT = 4;

@@ -29,6 +29,8 @@ timeout, it has to be retried from that step. If it has gone on after the error,
 which no retry would repeat. It then has to be sent again, as after it has given up.
 """
 
+MarkKind = Literal["retry", "crash", "failure"]
+
 Action = Literal["send_event", "cancel", "terminate", "retry", "retry_from_step"]
 
 
@@ -37,8 +39,8 @@ class Mark(Struct, frozen=True):
 
     at: float
     """The end of the run. For one that was lost with its worker, the start of the next."""
-    kind: Literal["retry", "crash", "failure"]
-    """``failure`` if the task had finally failed, and somebody has retried it."""
+    kind: MarkKind
+    """``failure`` if the task had finally failed, and somebody has retried or cancelled it."""
     text: str
     """The error, or the cause of the crash."""
     attempt: int
@@ -145,7 +147,7 @@ class Timeline(Struct, frozen=True, kw_only=True):
     rows: Sequence[TimelineRow]
     """In the order of their starts."""
     started_at: float | None
-    """When the first run began. None if it has not, or if that is not known."""
+    """When the first run began, or for the id of a canvas its first task. None if it has not, or if that is not known."""
     ended_at: float | None
     """None until the task has ended."""
     failure: Failure | None
@@ -157,4 +159,4 @@ class Timeline(Struct, frozen=True, kw_only=True):
     """The kept failures to retry or delete: the task's own, or else those of the failed steps of its workflow."""
     undos: Undos = Undos()
     notes: Sequence[str]
-    """Sentences that say what is missing, and why."""
+    """Sentences that say what is missing and why, and what has become of a cancellation."""

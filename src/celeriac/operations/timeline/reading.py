@@ -48,6 +48,7 @@ _HISTORY_IS_OFF = (
 )
 _HISTORY_HAS_EXPIRED = "The task history has {what}, so {missing} may be missing. It has expired, or was not recorded."
 _CANCELLATION_IS_DUE = "It was cancelled after it had failed, and ends when a worker takes it."
+_CANCELLATION_CAME_TOO_LATE = "It was cancelled, but that came too late to stop it, so its work was done."
 _UNDOS_OF_MEMBERS = "the undos of the tasks that it has called are in their own timelines"
 _STEPS_HAVE_EXPIRED = "The task has succeeded, and its steps have expired (result_expires)."
 
@@ -115,6 +116,12 @@ class TimelineOperations:
             if journal.current_message is not None:  # the task has begun to run
                 own_rows.insert(0, rows.workflow_row(task, marks, started_at, ended_at))
 
+        # The id of a canvas is also that of its last task, to which the rows above belong.
+        if task.canvas_name is not None and (times := self._canvases.times(task.id)) is not None:
+            canvas_started_at, latest_at = times
+            started_at = min(started_at or canvas_started_at, canvas_started_at)
+            ended_at = max(ended_at or latest_at, latest_at) if task.state in _ENDED_STATES else None
+
         failed_steps = self._failed_steps(task)
         failed_members = self._read_failed(failed_steps[:members_max])
         failure = None
@@ -136,7 +143,7 @@ class TimelineOperations:
             action=self._action_for(task, stored, failure, kept_ids),
             undos=_undos_of(stored, journal),
             kept_ids=kept_ids,
-            notes=list(self._notes_on(task)),
+            notes=list(self._notes_on(task, stored)),
         )
 
     def _stored(self, task_id: str) -> StoredJournal | None:
@@ -274,7 +281,29 @@ class TimelineOperations:
         waits_for_event = journal.wait is not None and bool(journal.wait.events)
         return "send_event" if waits_for_event else "cancel"
 
-    def _notes_on(self, task: TaskDetails) -> Iterator[str]:
+    def _has_outrun_cancellation(self, task: TaskDetails, stored: StoredJournal | None) -> bool:
+        """Return whether a task or a canvas was revoked, and has got to its end all the same."""
+        if stored is not None:
+            journal = stored.journal
+            has_returned = journal.end == SUCCESS or (
+                journal.body_end is not None and journal.body_end.state == SUCCESS
+            )
+            return has_returned and journal.revocation == "cancel"
+
+        admin = self._connections.broker().admin
+        sent_at = task.sent_at or _start_of(task)
+        if task.state != SUCCESS or admin is None or sent_at is None:
+            return False
+
+        with suppress(CeleriacError):  # the rest of the page does not need the broker's revocations
+            revoked_at = admin.revoked_at(task.id)
+            return revoked_at is not None and revoked_at >= sent_at  # an earlier one was of another call with its id
+        return False
+
+    def _notes_on(self, task: TaskDetails, stored: StoredJournal | None) -> Iterator[str]:
+        if self._has_outrun_cancellation(task, stored):
+            yield _CANCELLATION_CAME_TOO_LATE
+
         journal = task.journal
         if journal is not None and journal.has_expired_steps:
             yield _STEPS_HAVE_EXPIRED

@@ -14,6 +14,7 @@ from itertools import groupby
 
 from msgspec.structs import replace
 
+from celeriac._core.model.marks.internal_tasks import UNLISTED_TASKS
 from celeriac._core.model.states import FAILURE, IGNORED, RETRY, REVOKED, SUCCESS, SUSPENDED
 from celeriac._core.monitoring.history import INTERRUPTED
 from celeriac._features.durable.journals.views import JournalEntry, JournalEvent, JournalView
@@ -21,7 +22,7 @@ from celeriac._features.durable.rules.entry_keys import MEMBERS_KEY, is_forgotte
 from celeriac._features.durable.rules.records import StepOutcome
 from celeriac.operations.state_words import REPLACED, RUNNING, TIMED_OUT, UNFINISHED, count_states
 from celeriac.operations.tasks.details import TaskAttempt, TaskDetails
-from celeriac.operations.timeline.model import Mark, TimelineRow
+from celeriac.operations.timeline.model import Mark, MarkKind, TimelineRow
 
 PAGE_ROWS = 100
 """A timeline of up to this many rows is not folded. So many rows are shown from `rows_from` on."""
@@ -34,6 +35,7 @@ _ATTEMPTS_MAX = 20
 _START_ERROR_S = 0.05
 """The node notes the start of a run, and may do so a moment after the first step of that run has ended."""
 
+_MARK_PLURALS: Mapping[MarkKind, str] = {"crash": "crashes", "retry": "retries", "failure": "failures"}
 _STATES: Mapping[StepOutcome, str] = {
     "value": SUCCESS,
     "error": FAILURE,
@@ -80,9 +82,15 @@ def attempt_rows(task: TaskDetails, marks: Sequence[Mark]) -> list[TimelineRow]:
         marks_by_attempt[mark.attempt].append(mark)
 
     rows = []
+    replaced_number = 0  # that of the latest attempt in which the task has replaced itself
     for attempt in task.attempts:
         run = attempt.run
         row = _attempt_row(attempt.number, REPLACED if run.is_replaced else run.state, run.started_at, run.worker)
+        if replaced_number:
+            row = replace(row, name=_name_in_replacement(run.name, attempt.number - replaced_number))
+        if run.is_replaced:
+            replaced_number = attempt.number
+
         is_error = run.state not in {SUCCESS, IGNORED}
         rows.append(
             replace(
@@ -97,8 +105,18 @@ def attempt_rows(task: TaskDetails, marks: Sequence[Mark]) -> list[TimelineRow]:
 
     if task.running is not None:
         active = task.running.task
-        rows.append(_attempt_row(len(task.attempts) + 1, RUNNING, active.started_at, active.worker))
+        number = len(task.attempts) + 1
+        row = _attempt_row(number, RUNNING, active.started_at, active.worker)
+        if replaced_number:
+            row = replace(row, name=_name_in_replacement(active.name, number - replaced_number))
+        rows.append(row)
     return rows
+
+
+def _name_in_replacement(task: str, number: int) -> str:
+    """Name a run of the task that has taken over the id of a replaced one. It counts its attempts from 1."""
+    name = "End of the replacement" if task in UNLISTED_TASKS else task
+    return name if number == 1 else f"{name}, attempt {number}"
 
 
 def _attempt_row(number: int, state: str, started_at: float | None, worker: str) -> TimelineRow:
@@ -232,10 +250,12 @@ def _end_of(row: TimelineRow) -> float:
 
 
 def _count_marks(marks: Sequence[Mark]) -> str:
-    """Return a text such as ``1 crash, 2 retries``. A failure that is a mark has been retried too."""
-    crash_count = sum(mark.kind == "crash" for mark in marks)
-    counts = [(crash_count, "crash", "crashes"), (len(marks) - crash_count, "retry", "retries")]
-    return ", ".join(f"{count:,} {one if count == 1 else many}" for count, one, many in counts if count)
+    """Return a text such as ``1 crash, 2 retries``."""
+    counts = Counter(mark.kind for mark in marks)
+    plurals = _MARK_PLURALS.items()
+    return ", ".join(
+        f"{count:,} {kind if count == 1 else plural}" for kind, plural in plurals if (count := counts[kind])
+    )
 
 
 def with_attempts(row: TimelineRow, attempts: Sequence[TaskAttempt]) -> TimelineRow:

@@ -6,7 +6,10 @@ sources:
 - `kept_failures.py` has the failed workflows, from the failures that the broker keeps.
 - `durable_tasks.py` has the open durable tasks, from the index of journals and from the workers.
 - `recorded.py` has the open canvases and the succeeded workflows, from the task history.
+- `debts.py` has the failed durable tasks that owe undos, and those whose cancellation no worker has taken yet.
+- `cancelled.py` has the other cancelled workflows, from the task history.
 
+`durable_steps.py` decides when a durable task and its canvas share one row.
 `model.py` has the values of the list, `matching.py` compares them with a filter, and `actions.py` cancels and retries.
 `calls.py` follows a durable task to the members that it waits for, and `progress.py` adds what those say to its row.
 

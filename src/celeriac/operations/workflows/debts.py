@@ -1,7 +1,8 @@
 """The failed durable tasks that owe undos, as a source of the list of workflows and as a count.
 
 Such a task is in the index of debts until it runs again. While its failure is kept too, `kept_failures.py` gives it its
-row. A position in this source is a key of that index, in hexadecimal.
+row. Once it is cancelled, it is among the cancelled workflows, although no worker has taken it yet and so the history
+knows nothing of that. A position in this source is a key of that index, in hexadecimal.
 """
 
 from __future__ import annotations
@@ -16,12 +17,13 @@ from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import NoStateStore, RightMissing
-from celeriac._core.model.states import FAILURE
+from celeriac._core.model.states import FAILURE, REVOKED
 from celeriac._core.monitoring.search import Match
 from celeriac._features.durable.journals.index import DEBT_PREFIX, read_debts, scan_debts, started_at_of
 from celeriac._features.durable.journals.store import StoredJournal, journals_of
 from celeriac._features.durable.journals.views import describe_failure
 from celeriac.operations.connections import Connections
+from celeriac.operations.workflows.durable_steps import as_canvas, canvases_of
 from celeriac.operations.workflows.durable_tasks import key_in
 from celeriac.operations.workflows.kept_failures import workflow_error
 from celeriac.operations.workflows.matching import WorkflowQuery
@@ -46,6 +48,8 @@ class _Batch(NamedTuple):
     keys: list[bytes]
     journals: Mapping[bytes, StoredJournal]
     """Those of the tasks that wait for an operator, by key."""
+    cancelled: Mapping[bytes, StoredJournal]
+    """Those of the tasks that have been cancelled, and that nobody has called."""
     unreadable_keys: set[bytes]
 
 
@@ -60,13 +64,18 @@ def count_debts(app: AppLike) -> DebtCount:
     return DebtCount(by_task, is_lower_bound=entry_count == _COUNTED_BATCHES_MAX * _BATCH_SIZE)
 
 
-def unkept_debts(connections: Connections, query: WorkflowQuery, position: str | None) -> Iterator[Candidate]:
+def unkept_debts(
+    connections: Connections, query: WorkflowQuery, position: str | None, *, has_history: bool
+) -> Iterator[Candidate]:
     """Yield the debts of the tasks that began before a position. Raises as `scan_debts` does, and InvalidArgument."""
     failures = connections.broker().failures
     for batch in _batches(connections.app, key_in(position, DEBT_PREFIX)):
         task_ids = [stored.task_id for stored in batch.journals.values()]
         letters = failures.find(task_ids) if failures is not None and task_ids else ()
         kept = {(letter.message.id, letter.message.task) for letter in letters if not letter.parked}
+        kept_ids = {task_id for task_id, _ in kept}
+        unkept = [(each.task_id, each.journal) for each in batch.journals.values() if each.task_id not in kept_ids]
+        canvases = canvases_of(connections, unkept) if has_history else {}
 
         for key in batch.keys:
             candidate = Candidate(SOURCE, key.hex(), started_at_of(key))
@@ -77,11 +86,31 @@ def unkept_debts(connections: Connections, query: WorkflowQuery, position: str |
             elif stored is None or failure is None or (stored.task_id, failure.message.task) in kept:
                 yield candidate
             else:
-                yield _with_row(candidate, stored, query)
+                # An earlier step of a canvas keeps a row of its own, because a retry finds it only by its own id.
+                record = canvases.get(stored.task_id)
+                own_record = record if record is not None and record.end_id == stored.task_id else None
+                yield as_canvas(_with_row(candidate, stored, query), own_record, failure.message, query)
+
+
+def due_cancellations(
+    connections: Connections, query: WorkflowQuery, position: str | None, *, has_history: bool
+) -> Iterator[Candidate]:
+    """Like `unkept_debts`, for the failed tasks whose cancellation no worker has taken yet."""
+    for batch in _batches(connections.app, key_in(position, DEBT_PREFIX)):
+        journals = [(stored.task_id, stored.journal) for stored in batch.cancelled.values()]
+        canvases = canvases_of(connections, journals) if has_history else {}
+
+        for key in batch.keys:
+            candidate = Candidate(SOURCE, key.hex(), started_at_of(key))
+            stored = batch.cancelled.get(key)
+            if stored is not None and (failure := stored.journal.failure) is not None:
+                candidate = _with_row(candidate, stored, query)
+                candidate = as_canvas(candidate, canvases.get(stored.task_id), failure.message, query)
+            yield candidate
 
 
 def _with_row(candidate: Candidate, stored: StoredJournal, query: WorkflowQuery) -> Candidate:
-    """Complete a candidate. A step of a canvas gets a row of its own, because a retry finds it only by its own id."""
+    """Complete the candidate of a task that has failed, and may have been cancelled since."""
     journal = stored.journal
     failure = journal.failure
     assert failure is not None
@@ -90,15 +119,18 @@ def _with_row(candidate: Candidate, stored: StoredJournal, query: WorkflowQuery)
         id=stored.task_id,
         kind="durable",
         name=journal.task,
-        state=FAILURE,
+        state=REVOKED if journal.is_cancelled else FAILURE,
         started_at=journal.started_at,
         ended_at=failure.at,
         error=workflow_error(query, describe_failure(stored), failure.summary, stored.task_id, call=""),
-        can_retry=journal.caller is None or journal.has_failed_undo,
+        is_cancelled=journal.is_cancelled,
+        can_retry=not journal.is_cancelled and (journal.caller is None or journal.has_failed_undo),
     )
     match = query.compare(row, [journal.task, failure.message.task], failure.message)
     if match is Match.YES:
         row = replace(row, arguments=query.arguments_of(failure.message))
+    if journal.is_cancelled:  # the error still finds it, but is no longer its state
+        row = replace(row, error=None)
     return replace(candidate, workflow=row, match=match)
 
 
@@ -106,9 +138,12 @@ def _batches(app: AppLike, before: bytes | None) -> Iterator[_Batch]:
     """Yield the entries before a key, the latest start first."""
     while entries := scan_debts(app, before, _BATCH_SIZE):
         unreadable_ids: set[str] = set()
-        journals = _waiting_for_operator(app, read_debts(app, entries, unreadable_ids))
+        journals = read_debts(app, entries, unreadable_ids)
+        cancelled = {
+            key: each for key, each in journals.items() if each.journal.is_cancelled and not each.journal.caller
+        }
         unreadable_keys = {entry.key for entry in entries if entry.task_id in unreadable_ids}
-        yield _Batch([entry.key for entry in entries], journals, unreadable_keys)
+        yield _Batch([entry.key for entry in entries], _waiting_for_operator(app, journals), cancelled, unreadable_keys)
 
         if len(entries) < _BATCH_SIZE:
             return

@@ -19,14 +19,15 @@ from msgspec.structs import replace
 
 from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK, UNLISTED_TASKS
 from celeriac._core.model.message import CountLimits, DeadLetter, Head, Message, PeekedMessage
-from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, REVOKED, SUCCESS
+from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, REVOKED, SUCCESS, SUSPENDED
+from celeriac._core.model.workflows.derived_ids import in_same_block, is_derived
 from celeriac._core.monitoring.history import TaskRun, WorkflowStep
 from celeriac._core.monitoring.history.workflows import STEPS_MAX, is_failure
 from celeriac._features.durable.journals.messages import without_spent_timers
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import error_text, head_of
 from celeriac.operations.monitoring.workers import WorkerOperations
-from celeriac.operations.state_words import DEAD, RESERVED, RUNNING, kept_state
+from celeriac.operations.state_words import DEAD, NOT_RUN, RESERVED, RUNNING, kept_state
 from celeriac.operations.task_state import (
     FAILED_STATES,
     FINAL_STATES,
@@ -86,7 +87,10 @@ class WorkflowGraph(Struct, frozen=True):
     total: int
     """The number of tasks that were found."""
     states: Mapping[str, int]
-    """The number of tasks by state."""
+    """The number of tasks by state, without those that a durable step of a canvas has called, such as its undos.
+
+    A step that has only inherited the failure of an earlier one counts as NOT_RUN.
+    """
     is_complete: bool
     """Whether `nodes` covers all of them."""
     nodes: Sequence[WorkflowNode]
@@ -125,6 +129,12 @@ class _Task(Struct):
     folded: dict[str, int] = field(default_factory=dict[str, int])
     """For a node that stands for several tasks, their number by state."""
     failure: FailedStep | None = None
+    has_suspended: bool = False
+    """Whether a run of it has ended in a wait, which only that of a durable task does."""
+    replaced_run: TaskRun | None = None
+    """The first run in which it has replaced itself. The last task of the replacement has the same id."""
+    planned_names: set[str] = field(default_factory=set[str])
+    """The names under which earlier tasks have it as a later step."""
 
 
 class _FoundMessage(Struct, frozen=True):
@@ -155,6 +165,7 @@ def build_graph(
     seeds: Iterable[str],
     uncommitted: Iterable[FailedStep],
     fold: bool,
+    end_id: str,
 ) -> WorkflowGraph:
     """Return the workflow of a task or a group.
 
@@ -164,10 +175,13 @@ def build_graph(
         seeds: Other tasks that are known to belong to the workflow.
         uncommitted: Those of them that have failed although their messages are still claimed.
         fold: Whether many siblings become one node.
+        end_id: The id of the canvas, or an empty string if the history has none.
     """
     collector = _Collector(connections)
     tasks = collector.collect(task_id, seeds)
     _remove_internal(tasks, task_id)
+    _move_replaced_to_end(tasks)
+    called_ids = _called_ids(tasks, end_id) if end_id else set()
     for step in uncommitted:
         if step.id in tasks and tasks[step.id].failure is None:
             tasks[step.id].failure = step
@@ -195,7 +209,7 @@ def build_graph(
     has_history = connections.has_history()
     return WorkflowGraph(
         total=total,
-        states=dict(Counter(task.state for task in tasks.values())),
+        states=dict(Counter(_counted_state(task, tasks) for task in tasks.values() if task.id not in called_ids)),
         is_complete=len(nodes) == len(folded) and total == len(tasks),
         nodes=nodes,
         name=tasks[task_id].name,
@@ -203,7 +217,7 @@ def build_graph(
         failed=sorted(failed, key=lambda step: step.failed_at)[:STEPS_MAX],
         has_history=has_history,
         history_refusal="" if has_history else connections.history_refusal(),
-        size=total,
+        size=total - len(called_ids),
         is_size_exact=has_history and not collector.is_cut_off,
     )
 
@@ -218,6 +232,83 @@ def _remove_internal(tasks: dict[str, _Task], kept_id: str) -> None:
             task.parent_id = internal[task.parent_id].parent_id
         before_internal = {each for key in task.after if key in internal for each in internal[key].after}
         task.after = (task.after - internal.keys()) | before_internal
+
+
+def _move_replaced_to_end(tasks: Mapping[str, _Task]) -> None:
+    """Let the node of a replaced task be the last task of its replacement, which has the same id.
+
+    For ``before | launch``, where ``launch`` becomes ``chord([a, b], c)``, the runs say that ``a`` and ``b`` follow that
+    id, and that the id follows both them and ``before``. So ``a`` and ``b`` take over what the replaced task followed.
+    """
+    replaced = [(task, task.replaced_run) for task in tasks.values() if task.replaced_run is not None]
+    members: defaultdict[str | None, list[str]] = defaultdict(list)
+    for task, run in replaced:
+        task.parent_id = run.parent_id
+        task.group_id = run.group_id
+    for task in tasks.values():
+        members[task.group_id].append(task.id)
+
+    for task, run in replaced:
+        starts_by_key = {key: _starts_of_replacement(task.id, key, tasks, members) for key in task.after}
+        inner_keys = {key for key, start_ids in starts_by_key.items() if start_ids}
+        if not inner_keys:  # it was replaced by a single task, or the last one is not known yet
+            continue
+
+        for start_id in set[str]().union(*starts_by_key.values()):
+            start = tasks[start_id]
+            start.after = (start.after - {task.id}) | (task.after - inner_keys)
+            start.parent_id = run.parent_id
+        task.after = inner_keys
+        if task.name == run.name:
+            task.name = min(task.planned_names - {run.name}, default=run.name)
+
+
+def _starts_of_replacement(
+    replaced_id: str, key: str, tasks: Mapping[str, _Task], members: Mapping[str | None, Sequence[str]]
+) -> set[str]:
+    """Return the tasks that a replaced task has sent, among a task or a group and all that comes before it."""
+    start_ids = set[str]()
+    seen = {replaced_id}
+    unvisited = [key]
+    while unvisited:
+        # A replacement has a block of ids of its own.
+        if (key := unvisited.pop()) in seen or in_same_block(key, replaced_id):
+            continue
+        seen.add(key)
+
+        task = tasks.get(key)
+        if task is None:
+            unvisited += members.get(key, ())
+        elif replaced_id in task.after or task.parent_id == replaced_id:
+            start_ids.add(key)
+        else:
+            unvisited += task.after or filter(None, [task.parent_id])
+    return start_ids
+
+
+def _called_ids(tasks: Mapping[str, _Task], end_id: str) -> set[str]:
+    """Return the tasks that the durable steps of a canvas have called, with all that those have sent."""
+    children: defaultdict[str | None, list[str]] = defaultdict(list)
+    for task in tasks.values():
+        if task.id != end_id and not in_same_block(task.id, end_id):
+            children[task.parent_id].append(task.id)
+
+    # A call has a block of derived ids of its own. So has a replacement, which is a part of the canvas.
+    callers = (task for task in tasks.values() if task.has_suspended and task.replaced_run is None)
+    unvisited = [task_id for caller in callers for task_id in children[caller.id] if is_derived(task_id)]
+    called_ids = set[str]()
+    while unvisited:
+        if (task_id := unvisited.pop()) not in called_ids:
+            called_ids.add(task_id)
+            unvisited += children[task_id]
+    return called_ids
+
+
+def _counted_state(task: _Task, tasks: Mapping[str, _Task]) -> str:
+    """Return the state of a task, or NOT_RUN if that is only the failure which is stored for all later steps."""
+    if task.state != FAILURE or task.failure is not None or task.ended_at:
+        return task.state
+    return NOT_RUN if any(tasks[earlier].state in FAILED_STATES for earlier in task.after) else FAILURE
 
 
 def _read_stored_states(connections: Connections, tasks: Sequence[_Task]) -> None:
@@ -303,6 +394,10 @@ class _Collector:
     def _add_run(self, run: TaskRun) -> None:
         task = self._add(run.id, run.name, root_id=run.root_id, parent_id=run.parent_id, group_id=run.group_id)
         self._add_steps(run.steps)
+        task.has_suspended |= run.state == SUSPENDED
+        if run.is_replaced and (task.replaced_run is None or run.ended_at < task.replaced_run.ended_at):
+            task.replaced_run = run
+
         if run.ended_at < task.ended_at:  # a later round of the search may find only an earlier run
             return
         task.ended_at = run.ended_at
@@ -418,6 +513,7 @@ class _Collector:
             later = self._task(step.id)
             if step.name != ACCUMULATE_TASK:
                 later.name = later.name or step.name
+                later.planned_names.add(step.name)
             later.after.update(step.after)
 
 
@@ -517,6 +613,6 @@ def _fold_siblings(tasks: dict[str, _Task], kept_id: str) -> list[_Task]:
         # The last sibling that is drawn stands for itself and for all that are left out.
         if len(siblings) > _SIBLINGS_MAX:
             rest = siblings[_SIBLINGS_MAX - 1 :]
-            rest[0].folded = dict(Counter(task.state for task in rest))
+            rest[0].folded = dict(Counter(_counted_state(task, tasks) for task in rest))
         nodes += siblings[:_SIBLINGS_MAX]
     return nodes

@@ -137,5 +137,7 @@ class Candidate(Struct, frozen=True):
     match: Match = Match.NO
     journal: Journal | None = None
     """That of an open durable task."""
+    durable_id: str = ""
+    """For a canvas, the step whose undos its row has, if that step is durable."""
     may_have_arguments: bool = False
     """Whether it belongs into `WorkflowPage.unknown_ids`, unless it matches."""

@@ -33,12 +33,15 @@ def with_undos(row: WorkflowSummary, stored: StoredJournal) -> WorkflowSummary:
     The pages of a task are read only if it has blocks or is in a call. What its members owe is left out if they are many.
     """
     journal = stored.journal
-    row = replace(
-        row,
-        has_given_up=journal.has_given_up,
-        can_retry=row.can_retry and find_obstacle(stored) is None,
-        can_cancel=not why_not_revoked(journal, terminate=False),
-    )
+    # An earlier step that has ended does not decide what can be done with its canvas.
+    if stored.task_id == row.id or journal.goes_on:
+        row = replace(
+            row,
+            has_given_up=journal.has_given_up,
+            can_retry=row.can_retry and find_obstacle(stored) is None,
+            can_cancel=not why_not_revoked(journal, terminate=False),
+        )
+
     member_count = sum(len(sent.task_ids) for sent in sent_calls(journal).values())
     shows_members = 0 < member_count <= _OWING_MEMBERS_MAX
     if not (journal.has_blocks or shows_members):
@@ -47,7 +50,7 @@ def with_undos(row: WorkflowSummary, stored: StoredJournal) -> WorkflowSummary:
     with suppress(JournalLost):  # its next run reports the loss
         stored.read_pages()
         owing_journals = owing_journals_of(stored) if shows_members else [stored]
-        return replace(row, owed_undos=name_undos(owing_journals, row.id), done_undos=name_done_undos(stored))
+        return replace(row, owed_undos=name_undos(owing_journals, stored.task_id), done_undos=name_done_undos(stored))
     return row
 
 
