@@ -65,7 +65,8 @@ class CancelledWorkflows:
 
         while records := index.newest(state, before_at, _READ_SIZE):
             are_cancelled = [*self._are_cancelled(records)]
-            step_ids = [step.id for record in compress(records, are_cancelled) for step in _stopped_steps(record)[:1]]
+            # Only a failed step may have yet to react to its cancellation.
+            step_ids = [step.id for record in compress(records, are_cancelled) for step in record.failed[:1]]
             journals = begun_journals(self._connections.app, step_ids)
 
             for record, is_cancelled in zip(records, are_cancelled, strict=True):

@@ -133,6 +133,8 @@ class _Task(Struct):
     """Whether a run of it has ended in a wait, which only that of a durable task does."""
     replaced_run: TaskRun | None = None
     """The first run in which it has replaced itself. The last task of the replacement has the same id."""
+    is_awaiting_replacement: bool = False
+    """Whether its latest run is one in which it has replaced itself."""
     planned_names: set[str] = field(default_factory=set[str])
     """The names under which earlier tasks have it as a later step."""
 
@@ -259,8 +261,11 @@ def _move_replaced_to_end(tasks: Mapping[str, _Task]) -> None:
             start.after = (start.after - {task.id}) | (task.after - inner_keys)
             start.parent_id = run.parent_id
         task.after = inner_keys
-        if task.name == run.name:
-            task.name = min(task.planned_names - {run.name}, default=run.name)
+
+        if task.is_awaiting_replacement:  # its run and its name are still those of the replaced task
+            task.name = min(task.planned_names - {run.name, task.name}, default=task.name)
+            task.runtime_s = None
+            task.ended_at = 0.0
 
 
 def _starts_of_replacement(
@@ -402,6 +407,7 @@ class _Collector:
             return
         task.ended_at = run.ended_at
         task.state = "" if run.is_replaced else run.state  # it ends with its replacement
+        task.is_awaiting_replacement = run.is_replaced
         task.runtime_s = run.runtime_s
         task.failure = _run_step(run) if is_failure(run.state, run.outcome) else None
 
