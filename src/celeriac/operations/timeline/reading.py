@@ -117,10 +117,7 @@ class TimelineOperations:
                 own_rows.insert(0, rows.workflow_row(task, marks, started_at, ended_at))
 
         # The id of a canvas is also that of its last task, to which the rows above belong.
-        if task.canvas_name is not None and (times := self._canvases.times(task.id)) is not None:
-            canvas_started_at, latest_at = times
-            started_at = min(started_at or canvas_started_at, canvas_started_at)
-            ended_at = max(ended_at or latest_at, latest_at) if task.state in _ENDED_STATES else None
+        started_at, ended_at = self._span_of_canvas(task, started_at, ended_at)
 
         failed_steps = self._failed_steps(task)
         failed_members = self._read_failed(failed_steps[:members_max])
@@ -145,6 +142,20 @@ class TimelineOperations:
             kept_ids=kept_ids,
             notes=list(self._notes_on(task, stored)),
         )
+
+    def _span_of_canvas(
+        self, task: TaskDetails, started_at: float | None, ended_at: float | None
+    ) -> tuple[float | None, float | None]:
+        """Widen the start and the end of a task to those of the canvas that has its id, if there is one."""
+        times = None if task.canvas_name is None else self._canvases.times(task.id)
+        if times is None:
+            return started_at, ended_at
+
+        first_at, latest_at = times
+        started_at = min(started_at or first_at, first_at)
+        if task.state not in _ENDED_STATES:
+            return started_at, None
+        return started_at, max(ended_at or latest_at, latest_at)
 
     def _stored(self, task_id: str) -> StoredJournal | None:
         """Return a journal with its pages, or None if it cannot be read."""

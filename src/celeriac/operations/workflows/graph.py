@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK, UNLISTED_TASKS
 from celeriac._core.model.message import CountLimits, DeadLetter, Head, Message, PeekedMessage
 from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, REVOKED, SUCCESS, SUSPENDED
-from celeriac._core.model.workflows.derived_ids import in_same_block, is_derived
+from celeriac._core.model.workflows.derived_ids import block_of, in_same_block, is_derived
 from celeriac._core.monitoring.history import TaskRun, WorkflowStep
 from celeriac._core.monitoring.history.workflows import STEPS_MAX, is_failure
 from celeriac._features.durable.journals.messages import without_spent_timers
@@ -256,7 +256,12 @@ def _move_replaced_to_end(tasks: Mapping[str, _Task]) -> None:
         if not inner_keys:  # it was replaced by a single task, or the last one is not known yet
             continue
 
-        for start_id in set[str]().union(*starts_by_key.values()):
+        # A member of which neither a run nor a message was found is known only from the run that has sent it.
+        start_ids = set[str]().union(*starts_by_key.values())
+        blocks = set(map(block_of, start_ids))
+        start_ids.update(each.id for each in tasks.values() if task.id in each.after and block_of(each.id) in blocks)
+
+        for start_id in start_ids:
             start = tasks[start_id]
             start.after = (start.after - {task.id}) | (task.after - inner_keys)
             start.parent_id = run.parent_id
