@@ -222,7 +222,7 @@ def test_the_debts_are_listed_in_pages(app, sandbox, did, monkeypatch):
     assert (sorted(found[:7]), sorted(found)) == (sorted(ids[:7]), sorted(ids))
     assert debts.count_debts(app) == ({"order": 10}, True)
     with pytest.raises(InvalidArgument, match="cursor"):
-        next(debts.unkept_debts(app.operations.workflows._connections, None, "6a00"))
+        next(debts.unkept_debts(app.operations.workflows._connections, None, "6a00", has_history=False))
 
 
 def test_the_error_of_an_encrypted_task_is_not_shown(app, did):
