@@ -271,7 +271,7 @@ def test_the_arguments_of_a_durable_step_select_it_only_if_no_other_canvas_ends_
 
     workflows = app.operations.workflows
     report = workflows.cancelling(WorkflowFilter(state="suspended", search="tenant=acme")).preview()
-    assert set(report.subjects) == {first.parent.id, member[0].id}
+    assert set(report.subjects) == {first.id if task_history else first.parent.id, member[0].id}
     assert [*report.left_out] == [shared.parent[0].parent.id]
     assert workflows.cancelling(WorkflowFilter(awaits="approval")).preview().count == 5
 
