@@ -74,8 +74,8 @@ def test_failures_are_found_from_the_chart_and_retried_by_search_selection_and_g
     page.keyboard.press("Enter")
     expect(groups.locator(".size")).to_have_text(["3"])
     press(page, "Retry all that match")
-    expect(dialog).to_contain_text("Retry 3 tasks?")
-    expect(dialog).to_contain_text("1 task: error callbacks have already run")
+    expect(dialog).to_contain_text("Retries 3 tasks")
+    expect(dialog.locator("tbody tr", has_text="Error callbacks have already run")).to_have_count(1)
     check_widths(page, "failures-preview")
     confirm(page, "Retry")
     expect(page.get_by_text("No tasks match")).to_be_visible()
@@ -98,7 +98,7 @@ def test_failures_are_found_from_the_chart_and_retried_by_search_selection_and_g
     confirm(page, "Retry")
     expect(groups.locator(".size")).to_have_text(["5", "2"])
     press(groups.first, "Retry")
-    expect(dialog).to_contain_text("Retry 5 tasks?")
+    expect(dialog).to_contain_text("Retries 5 tasks")
     expect(dialog.locator("dd")).to_have_text(["Failed", "All queues", re.compile(r"\w: KeyError$")])
     confirm(page, "Retry")
     await_failures(shop, 2)
@@ -106,7 +106,7 @@ def test_failures_are_found_from_the_chart_and_retried_by_search_selection_and_g
     assert Counter(lines(tmp_path / "runs")) == {str(order): 2 for order in range(12)}
 
     press(page, "Delete all")
-    expect(dialog).to_contain_text("Delete 2 tasks?")
+    expect(dialog).to_contain_text("Deletes 2 tasks")
     confirm(page, "Delete")
     expect(page.get_by_text("No tasks", exact=True)).to_be_visible()
 
@@ -118,7 +118,7 @@ def test_a_retry_shows_its_progress_and_is_stopped_and_repeated(page, shop, monk
     dialog = page.get_by_role("dialog")
     page.goto("#/tasks?tab=failed")
     press(page, "Retry all")
-    expect(dialog).to_contain_text("Retry 50 tasks?")
+    expect(dialog).to_contain_text("Retries 50 tasks")
     held = []
 
     def hold_the_second(route) -> None:
@@ -134,7 +134,7 @@ def test_a_retry_shows_its_progress_and_is_stopped_and_repeated(page, shop, monk
     held[1].continue_()
     expect(page.get_by_text("Stopped after 20 of 50 tasks.")).to_be_visible()
     press(page, "Retry all")
-    expect(dialog).to_contain_text("Retry 30 tasks?")
+    expect(dialog).to_contain_text("Retries 30 tasks")
     confirm(page, "Retry")
     expect(page.get_by_text("Retried 30 tasks.")).to_be_visible()
     assert shop.operations.queues.get("celery").blocked == 50

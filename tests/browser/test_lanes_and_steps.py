@@ -199,7 +199,7 @@ def test_a_cancellation_names_the_undo_and_a_failed_undo_is_retried(shop, page, 
     page.get_by_role("button", name="Cancel").click()
     expect(page.get_by_role("dialog")).to_contain_text('These undos run: "charge" (shop.refund).')
     page.get_by_role("dialog").locator("button").last.click()
-    expect(page.get_by_text("The workflow was cancelled.")).to_be_visible()
+    expect(page.get_by_text("Cancelled 1 workflow.")).to_be_visible()
 
     off_loop(drain, shop)
     expect(row(page, "undo: charge")).to_contain_text("Failed")

@@ -92,23 +92,22 @@ def test_the_question_about_all_matching_tasks_names_the_filter(page):
         expect(page.locator(".states [aria-current] span")).to_have_text(label)
         page.get_by_role("button", name=f"{verb} all that match").click()
         expect(dialog.locator("dd")).to_have_text([label, queue, task, "tenant=acme"])
-        expect(dialog.get_by_text("can still change")).to_have_count(0 if label in {"Failed", "Parked"} else 1)
         look(page, f"question-{label}")
         dialog.get_by_role("button", name="Back").click()
 
 
-def test_the_question_says_that_a_task_that_becomes_due_may_be_included(page, shop):
+def test_a_task_that_becomes_due_during_the_confirmation_is_left_alone(page, shop):
     dialog = page.get_by_role("dialog")
     page.goto("#/tasks?tab=waiting")
     expect(page.locator("tbody tr")).to_have_count(4)
     shop.send_task("billing.export", ("acme",), queue="invoices", countdown=WAIT_S / 2)
     page.get_by_role("button", name="Delete all").click()
-    expect(dialog).to_contain_text("Delete 4 tasks?")
+    expect(dialog).to_contain_text("Deletes 4 tasks")
     expect(dialog.locator("dd")).to_have_text(["Waiting", "All queues", "All tasks"])
-    expect(dialog).to_contain_text("a matching task that becomes due before the action ends may be included")
     eventually(lambda: shop.operations.queues.get("invoices").delayed == 0, WAIT_S)
     confirm(page, "Delete")
-    expect(page.get_by_text("Deleted 5 tasks.")).to_be_visible()
+    expect(page.get_by_text("Deleted 4 tasks.")).to_be_visible()
+    assert shop.operations.queues.get("invoices").waiting == 1
 
 
 def test_a_reader_can_select_nothing(page, site):

@@ -187,7 +187,7 @@ def test_a_selection_and_all_that_match_are_retried_and_cancelled(documents, sho
 
     flaws[1].unlink()
     page.get_by_role("button", name="Retry all failed").click()
-    expect(dialog.locator("h2")).to_have_text("Retry 1 workflow?")
+    expect(dialog.locator("h2")).to_have_text("Retries 1 workflow")
     expect(dialog.locator(".warning")).to_have_count(0)
     confirm(page, "Retry")
     expect(row(page, second.id)).to_have_count(0)
@@ -223,7 +223,7 @@ def test_a_failed_chain_is_listed_without_the_history_and_cancelled_on_its_page(
     expect(page.locator("#sidebar [aria-current]")).to_have_text("Workflows")
     page.get_by_text("More").click()
     page.get_by_role("button", name="Cancel").click()
-    expect(page.get_by_role("dialog")).to_contain_text("Cancel this workflow?")
+    expect(page.get_by_role("dialog")).to_contain_text("Cancels 1 workflow")
     page.get_by_role("dialog").get_by_role("button", name="Cancel").click()
     expect(page.locator(".heading .badge")).to_have_text("Cancelled")
     page.goto("#/workflows")

@@ -66,7 +66,7 @@ def runs_of(app: Celeriac, task_id: str, count: int = 1) -> list[TaskRun]:
 
 
 def confirm(page: Any, verb: str) -> None:
-    """Accept the question of an action on many tasks, such as "Retry 3 tasks?"."""
+    """Accept the plan of an action on many tasks with its button, such as "Retry 3 tasks"."""
     page.get_by_role("dialog").get_by_role("button", name=re.compile(rf"^{verb} \d")).click()
 
 

@@ -1,7 +1,7 @@
 """The options, the confirmation and the output of every command that changes many tasks.
 
 Such a command builds a `BulkAction`, such as the retry of all failures that match a filter, and passes it to
-`run_bulk`. The action is first previewed, which only counts its tasks. It then runs page by page.
+`run_bulk`. The action is first previewed, which makes its plan. It then carries out that plan, page by page.
 """
 
 from __future__ import annotations
@@ -110,14 +110,14 @@ def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_co
         CommandError: There is no terminal to ask, the action was interrupted, or an id was skipped.
     """
     report = preview = action.preview()
-    if (bulk.dry_run or words.always_lists) and not bulk.wants_json:
-        _list_ids("Selected:", preview.subjects, preview.count, is_result=bulk.dry_run)
-    _list_ids("Left out:", preview.left_out, len(preview.left_out), is_result=False)
-    _warn(preview.warnings)
+    has_terminal_to_warn = bool(preview.warnings) and sys.stdin.isatty()
+    asks = not (bulk.yes or bulk.dry_run) and (must_confirm or has_terminal_to_warn)
+    lists_rows = asks or ((bulk.dry_run or words.always_lists) and not bulk.wants_json)
+    show_plan(preview, lists_rows=lists_rows, is_result=bulk.dry_run)
 
     if preview.count and not bulk.dry_run:
-        if not bulk.yes and (must_confirm or (preview.warnings and sys.stdin.isatty())):
-            confirm(f"{words.verb} {_count_of(preview, words)}?", "--yes or -f")
+        if asks:
+            confirm(f"{words.verb} {_count_of(preview, words)}{_undos_of(preview)}?", "--yes or -f")
         elif preview.count > 1:
             click.echo(f"Selected {_count_of(preview, words)}.", err=True)
         report = _run(action, preview, words)
@@ -129,7 +129,8 @@ def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_co
 
     if bulk.wants_json:
         counts = {"dry_run": bulk.dry_run, "selected": preview.count, "count": report.count}
-        ids = {"skipped": report.skipped, "subjects": report.subjects, "left_out": report.left_out}
+        ids = {"skipped": report.skipped, "subjects": preview.subjects, "left_out": preview.left_out}
+        counts |= {"left_out_count": preview.left_out_count}
         click.echo(as_data.dump({**counts, "workflow_count": report.workflow_count, "warnings": warnings, **ids}))
     else:
         done = f"Would {words.verb.lower()}" if bulk.dry_run else words.done
@@ -142,6 +143,27 @@ def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_co
         hint = "--json lists them all." if len(report.skipped) > len(lines) else ""
         raise CommandError(f"Skipped {counted(len(report.skipped), 'id')}.", hint, EXIT_FAILED, "\n".join(lines))
     return 0
+
+
+def show_plan(plan: BulkReport, *, lists_rows: bool = True, is_result: bool = False) -> None:
+    """Print what an action touches, what it leaves out, and its warnings. All but a result goes to standard error."""
+    if lists_rows:
+        _list_ids("Selected:", plan.subjects, plan.count, is_result=is_result)
+    reasons = {row.id: ": ".join(filter(None, (row.title, row.effect))) for row in plan.left_out_rows}
+    _list_ids("Left out:", reasons, plan.left_out_count, is_result=False)
+
+    if len(plan.error_texts) > 1:
+        click.echo("\n  ".join(["The texts of their errors differ:", *map(one_line, plan.error_texts)]), err=True)
+    for note in plan.notes:
+        click.echo(note, err=True)
+    _warn(plan.warnings)
+
+
+def _undos_of(plan: BulkReport) -> str:
+    """Return a text such as `` and run 13 undos (shop.refund)``, or an empty one if none runs."""
+    if not plan.undos:
+        return ""
+    return f" and run {counted(sum(plan.undos.values()), 'undo')} ({one_line(', '.join(sorted(plan.undos)))})"
 
 
 def _count_of(report: BulkReport, words: BulkWords) -> str:

@@ -1,17 +1,23 @@
 """The answer of every endpoint that changes many tasks.
 
 Such an action may take several requests, each of which changes one page of the tasks (`static/bulk.js`). Its parameter
-`page` then says where to continue, and whether only to count the tasks.
+`page` then says where to continue, and whether only to add its tasks to the plan.
 """
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
 from celeriac.operations import BulkAction
+from celeriac.operations.bulk import PLANNED_MAX, Bounds
+
+_SHOWN_MAX = 200
+"""The most rows in each table of a confirmation."""
+
+_RowCount = Annotated[int, Meta(ge=0, le=_SHOWN_MAX)]
 
 
 class BulkPage(Struct, frozen=True, forbid_unknown_fields=True):
@@ -20,6 +26,10 @@ class BulkPage(Struct, frozen=True, forbid_unknown_fields=True):
     cursor: str | None = None
     """The `start` or the `cursor` of an earlier answer, or None for the first page."""
     dry_run: bool = False
+    planned: Annotated[frozenset[str], Meta(max_length=PLANNED_MAX)] | None = None
+    """The `planned` of all pages of the dry run. The page then changes nothing else."""
+    rows_max: _RowCount = _SHOWN_MAX
+    left_out_max: _RowCount = _SHOWN_MAX
 
 
 def answer_bulk(action: BulkAction, page: BulkPage | None) -> dict[str, Any]:
@@ -28,4 +38,5 @@ def answer_bulk(action: BulkAction, page: BulkPage | None) -> dict[str, Any]:
         report = action.run()
         return {"count": report.count} | ({"skipped": report.skipped} if report.skipped else {})
     start = page.cursor or action.start()
-    return {**asdict(action.run_page(start, dry_run=page.dry_run)), "start": start}
+    bounded = action.within(Bounds(page.planned, page.rows_max, page.left_out_max))
+    return {**asdict(bounded.run_page(start, dry_run=page.dry_run)), "start": start}

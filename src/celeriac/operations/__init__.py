@@ -45,7 +45,7 @@ from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
 from celeriac._core.monitoring.history import TaskHistory, TaskRun
 from celeriac._core.monitoring.worker_registry import WorkerRecord
 from celeriac._features.durable.journals.views import JournalEntry, JournalEvent, JournalView
-from celeriac.operations.bulk import BulkAction, BulkReport
+from celeriac.operations.bulk import BulkAction, BulkReport, PlanRow
 from celeriac.operations.connections import Connections
 from celeriac.operations.deployment.release import ReleaseOperations, ReleaseReport, StrandedCalls
 from celeriac.operations.deployment.servers import SchemaChange, ServerOperations
@@ -115,6 +115,7 @@ __all__ = [
     "NotFound",
     "Operations",
     "Outlier",
+    "PlanRow",
     "PoolSlots",
     "QueueBinding",
     "QueueCounts",

@@ -104,14 +104,22 @@ def effect_of_revocation(stored: StoredJournal, owing_journals: Sequence[StoredJ
     effects = ["it has failed, and can then no longer be retried"] if has_failed else []
     if terminate:
         effects.append(warning_of_dropped_undos(stored, owing_journals, "a termination"))
-    elif names := name_undos(
-        (each for each in owing_journals if each is stored or _is_undone_with_caller(each)), stored.task_id
-    ):
+    elif names := name_undos(_undone_with(stored, owing_journals), stored.task_id):
         # A step that is running, or a call that has just succeeded, may be the last of its block.
         is_under_way = journal.is_running or bool(called_task_ids(journal))
         condition = ", unless their blocks end first" if is_under_way and journal.body_end is None else ""
         effects.append(f"these undos run{condition}: {join_names(names)}")
     return "; ".join(filter(None, effects))
+
+
+def undo_tasks_of_cancellation(stored: StoredJournal, owing_journals: Sequence[StoredJournal]) -> list[str]:
+    """Return the name of the task of each undo that `effect_of_revocation` announces for a cancellation."""
+    undone = _undone_with(stored, owing_journals)
+    return [note.undo_task for owing in undone for note in rules.owed_undos(owing.steps).values()]
+
+
+def _undone_with(stored: StoredJournal, owing_journals: Sequence[StoredJournal]) -> list[StoredJournal]:
+    return [each for each in owing_journals if each is stored or _is_undone_with_caller(each)]
 
 
 def _is_undone_with_caller(owing: StoredJournal) -> bool:

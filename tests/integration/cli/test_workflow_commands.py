@@ -280,7 +280,11 @@ def test_a_cancelled_workflow_runs_its_undo_and_an_unknown_id_is_refused(app, ru
 
     undo = '"pages" (withdraw)'
     assert f"Undos owed:  {undo}\n" in run("why", "doc-first").out
-    assert run("cancel", "doc-first") == ("Cancelled 1 workflow.\n", f"Warning: 1 task: these undos run: {undo}\n")
+    plan = f"Selected:\n  doc-first  ingest(kind='first'): these undos run: {undo}\n"
+    assert run("cancel", "doc-first") == (
+        "Cancelled 1 workflow.\n",
+        f"{plan}Warning: 1 task: these undos run: {undo}\n",
+    )
     eventually(lambda: app.AsyncResult("doc-first").state == "REVOKED", WAIT_S)
     assert (tmp_path / "first.undone").exists()
     text = run("task", "doc-first").out
@@ -307,10 +311,10 @@ def test_a_filter_cancels_only_after_a_confirmation(app, run, tmp_path):
 
     heading, *rows, summary = run("cancel", "--all", "--dry-run").out.splitlines()
     assert (heading, summary) == ("Selected:", "Would cancel 3 workflows.")
-    assert sorted(row.split() for row in rows) == [
+    assert sorted(row.partition(": ")[0].split() for row in rows) == [
         [f"doc-{kind}", f"ingest(kind='{kind}')"] for kind in ("first", "second", "throttled")
     ]
-    assert "Cancel 2 workflows?" in run("cancel", "--awaits", "review", code=2).err
+    assert "Cancel 2 workflows and run 2 undos (withdraw)?" in run("cancel", "--awaits", "review", code=2).err
     assert run("cancel", "--task", "other").out == "Cancelled 0 workflows.\n"
     assert run("cancel", "--match", "kind=first", "--yes").out == "Cancelled 1 workflow.\n"
 

@@ -171,6 +171,6 @@ def test_a_dry_run_lists_the_first_of_its_tasks(app, command, capsys):
             eventually(lambda: app.operations.queues.get("celery").failed == 23)
 
     heading, *rows, more, reply = printed(app, capsys, *command.split(), "--dry-run").splitlines()
-    assert (heading, more, " 23 " in reply) == ("Selected:", "  and 3 more", True)
+    assert (heading, more, " 23 " in reply) == ("Selected:", "  and 3 more; --json lists them all", True)
     assert len({row.split()[0] for row in rows} & ids) == 20
     assert all("charge(tenant='acme'" in row and "s3cret" not in row for row in rows)

@@ -14,6 +14,7 @@ from celeriac._core.model.errors import CeleriacError
 from celeriac.app.base import Celeriac
 from celeriac.beat.store import ScheduleStore
 from celeriac.cli.admin import open_operations
+from celeriac.cli.bulk import show_plan
 from celeriac.cli.command import CliCommand, without_none
 from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_USAGE, CommandError
@@ -82,15 +83,20 @@ def purge(invocation: Invocation, /, options: _PurgeOptions) -> int:
 
     if may_have_waiting_tasks(app):
         click.echo(_NO_UNDOS, err=True)
+
+    actions = {name: queues.purging(name) for name in names}
+    plans = {} if options.force else {name: action.preview() for name, action in actions.items()}
+    for plan in plans.values():
+        show_plan(plan)
     if not options.force:
-        total = sum(waiting.get(name, 0) for name in names)
+        total = sum(plan.count for plan in plans.values())
         confirm(f"Permanently delete {counted(total, 'message')} from {', '.join(names)}?", "-f")
 
     # On RabbitMQ, delayed tasks wait in delay queues that all queues share, and that a purge leaves alone. These tasks
     # are counted both before and after the purge, because one count can miss a task that is just entering or leaving
     # the delay queues, or is between two of them. On other brokers the count is 0.
     unreached = queues.count_shared_delayed()
-    count = sum(queues.purge(name) for name in names)
+    count = sum(action.run(plans.get(name)).count for name, action in actions.items())
     unreached = max(unreached, queues.count_shared_delayed())
 
     click.echo(f"Deleted {counted(count, 'message')} from {', '.join(names)}.")

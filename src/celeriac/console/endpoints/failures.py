@@ -14,6 +14,9 @@ from celeriac.console.endpoint import Name, Time, action, query
 from celeriac.operations import FailureFilter, InvalidArgument
 from celeriac.operations.tasks.listing import EXAMINED_MAX
 
+_COMPARED_GROUPS_MAX = 10
+_COMPARED_FAILURES_MAX = 100
+
 
 class _Match(Struct, frozen=True, forbid_unknown_fields=True):
     """The fields of a `FailureFilter`, as a request gives them."""
@@ -47,6 +50,16 @@ def failures(
         "groups": [{**asdict(each), "error": _error_to_dict(each.error)} for each in summary.groups],
         "is_on": cluster.app.conf["task_keep_failures"],
     }
+
+
+@query("failures/texts")
+def texts(cluster: Cluster, groups: Name) -> dict[str, int]:
+    """Return how many different texts the newest errors of each group have. `groups` has ids, separated by commas."""
+    counts = {}
+    for group in groups.split(",")[:_COMPARED_GROUPS_MAX]:
+        newest = cluster.operations.failures.list(FailureFilter(group=group), limit=_COMPARED_FAILURES_MAX).tasks
+        counts[group] = len({task.reason if task.error is None else task.error.text for task in newest})
+    return counts
 
 
 def _error_to_dict(error: ErrorSummary) -> dict[str, Any]:

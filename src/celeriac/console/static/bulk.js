@@ -1,56 +1,41 @@
-// Actions on many tasks: count, confirm, and run with progress. The browser asks for each page of tasks, so closing
-// its window stops the action. The server remembers that, and the console then offers the rest.
+// Actions on many tasks: make a plan, confirm it, and carry it out with progress. The browser asks for each page of
+// tasks, so closing its window stops the action. The server remembers that, and the console then offers the rest.
 
 import { post } from "./api.js";
 import { h, update } from "./dom.js";
 import { count, number, relative, sentence } from "./format.js";
+import { addReports, counted, EMPTY_REPORT, planContent, roomIn, undosOf, warningLine } from "./plan.js";
 import { action, progressBar, toast } from "./widgets.js";
 
 const IDS_SHOWN_MAX = 5;
 
-/** Request pages from `cursor` until the last one, or until `onPage` returns false. Return their sum. */
-async function requestPages({ path, body }, cursor, isDryRun, onPage) {
-  const total = { count: 0, workflowCount: 0, warnings: {}, skipped: {}, subjects: {}, leftOut: {} };
-  do {
-    const answer = await post(path, { ...body, page: { cursor, dry_run: isDryRun } });
-    total.start ??= answer.start;
-    total.count += answer.count;
-    total.workflowCount += answer.workflow_count;
-    for (const [text, tasks] of Object.entries(answer.warnings)) total.warnings[text] = (total.warnings[text] ?? 0) + tasks;
-    Object.assign(total.skipped, answer.skipped);
-    Object.assign(total.subjects, answer.subjects);
-    Object.assign(total.leftOut, answer.left_out);
-    total.cursor = cursor = answer.cursor;
-  } while (onPage(total) && cursor);
-  return total;
-}
+/** For each verb, the start of the sentence that says what will happen, and what happens to each row. */
+const EFFECTS = {
+  Cancel: ["Cancels", "Is cancelled"],
+  Delete: ["Deletes", "Is deleted"],
+  Move: ["Moves", "Is moved"],
+  Purge: ["Purges", "Is deleted"],
+  Retry: ["Retries", "Runs again"],
+  Run: ["Runs", "Becomes ready"],
+  Terminate: ["Terminates", "Is stopped"],
+};
 
-/** What a sum of pages has counted, such as "2 workflows and 3 tasks". `noun` names whatever is not known to be a workflow. */
-function counted({ count: all, workflowCount }, noun) {
-  if (!workflowCount || noun === "workflow") return count(all, noun);
-  const workflows = count(workflowCount, "workflow");
-  return all > workflowCount ? `${workflows} and ${count(all - workflowCount, noun)}` : workflows;
+/** Request the pages that carry out `plan`, or that make one if it is null, until `onPage` returns false. Return their sum. */
+async function requestPages({ path, body }, plan, onPage) {
+  let total = { ...EMPTY_REPORT, cursor: plan?.start ?? null };
+  do {
+    const bounds = plan ? { planned: plan.planned, rows_max: 0, left_out_max: 0 } : { dry_run: true, ...roomIn(total) };
+    total = addReports(total, await post(path, { ...body, page: { cursor: total.cursor, ...bounds } }));
+  } while (onPage(total) && total.cursor);
+  return total;
 }
 
 /** The notice about the rows that a search could not read, or false if there are none. */
 export const unreadableNotice = (rows, noun = "task") =>
   rows > 0 && h("div.notice.warn", `${count(rows, noun)} may match, but could not be searched: their arguments are too long, hidden, encrypted or not shown as plain values, the app cannot name them, or they are chunks of which only some items match. Behind a decorator, pass arguments by keyword.`);
 
-const warningLine = ([text, tasks]) => h("p.warning", h("b", `${count(tasks, "task")}: `), text);
-
 const skippedLines = ({ skipped }) =>
   Object.entries(skipped).slice(0, IDS_SHOWN_MAX).map(([id, why]) => h("p", h("span.mono", id), `: ${sentence(why)}`));
-
-/** The lines for the first entries of an object, and one that counts the others. The object may have fewer than `total`. */
-function firstLines(entries, toLine, total = 0) {
-  const all = Object.entries(entries);
-  const lines = all.slice(0, IDS_SHOWN_MAX).map(toLine);
-  const more = Math.max(all.length, total) - lines.length;
-  return lines.length && more ? [...lines, h("p.faint", `and ${number(more)} more`)] : lines;
-}
-
-const subjectLines = ({ subjects, count: total }) => firstLines(subjects, ([id, text]) => h("p.mono", { title: id }, text), total);
-const leftOutLines = ({ leftOut }) => firstLines(leftOut, ([id, why]) => h("p.warning", h("b", "Left out: "), h("span.mono", id), `. ${sentence(why)}`));
 
 /** Ask for the `field` of an action, a label and an element with a name. Return its value by that name, or null. */
 function ask({ verb, field }) {
@@ -72,54 +57,82 @@ function ask({ verb, field }) {
   });
 }
 
-async function run(options) {
-  const { verb, done, noun = "task", scope, consequence, isHarmless, body } = options;
-  const dialog = h("dialog");
-  const closed = new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.remove())));
+/** Open the dialog of an action. Its `show` replaces the content, and returns whether it is still open. */
+function openDialog() {
+  const element = h("dialog.plan");
+  const closed = new Promise((resolve) => element.addEventListener("close", () => resolve(element.remove())));
+  // The second click of a double click may land on a button that the first has brought up.
+  element.addEventListener("click", (event) => event.detail > 1 && event.stopPropagation(), true);
+
   const show = (title, content, closeLabel, button) => {
-    update(dialog, [h("h2", title), h("div.bulk", content), h("div.actions", h("button", { onclick: () => dialog.close() }, closeLabel), button)]);
-    return dialog.open;
+    const close = h("button", { onclick: () => element.close() }, closeLabel);
+    update(element, [h("h2", title), h("div.bulk", content), h("div.actions", close, button)]);
+    return element.open;
   };
-  document.body.append(dialog);
+  document.body.append(element);
   show("Counting…", null, "Back");
-  dialog.showModal();
-  let changed = { count: 0 };
+  element.showModal();
+  return { element, closed, show };
+}
+
+/** Whether a plan is just the one task that its button names, with nothing to warn of. */
+const isAsNamed = (plan, body) => body.ids && plan.count === 1 && !skippedLines(plan).length && !Object.keys(plan.warnings).length;
+
+/** Show a plan, and return whether the user accepts it. */
+function confirmPlan(dialog, plan, { verb, noun, scope, consequence, isHarmless, body }) {
+  const [does, effect] = EFFECTS[verb] ?? [verb, ""];
+  if (!plan.count) {
+    dialog.show(`There is nothing to ${verb.toLowerCase()}`, [scope, planContent(plan, effect)], "Back");
+    return dialog.closed;
+  }
+
+  const what = counted(plan, noun);
+  const title = `${does} ${what}${body.to ? ` to ${body.to}` : ""}${undosOf(plan)}`;
+  const mayGrow = body.match && !plan.planned && h("p", "These are too many to be fixed one by one, so an older task that comes to match meanwhile may be included.");
+  const accepted = new Promise((onclick) => {
+    const button = h("button.filled", { onclick, class: !isHarmless && "danger" }, `${verb} ${what}`);
+    dialog.show(title, [h("p", consequence), scope, mayGrow, planContent(plan, effect)], "Back", button);
+  });
+  return Promise.race([accepted, dialog.closed]);
+}
+
+/** The notice after the last page that was requested. */
+function outcome(plan, total, { done, noun }) {
+  if (total.cursor) return `Stopped after ${number(total.count)} of ${counted(plan, noun)}.`;
+  const lateWarnings = Object.entries(total.warnings).filter(([text, tasks]) => tasks > (plan.warnings[text] ?? 0));
+  const goneCount = plan.count - total.count;
+  const gone = goneCount > 0 && !skippedLines(total).length && ` The other ${number(goneCount)} had changed meanwhile.`;
+  return [`${done} ${counted(total, noun)}.`, gone, lateWarnings.map(warningLine), skippedLines(total)];
+}
+
+async function run(options) {
+  const { verb, done, noun, isHarmless, body } = options;
+  const dialog = openDialog();
+  let changed = EMPTY_REPORT;
   try {
-    const preview = await requestPages(options, null, true, (total) => show("Counting…", h("p", `${counted(total, noun)} so far`), "Back"));
-    if (!dialog.open) return;
-    const warnings = Object.entries(preview.warnings).map(warningLine);
-    if (!preview.count) {
-      show(`There is nothing to ${verb.toLowerCase()}`, [warnings, skippedLines(preview), leftOutLines(preview)], "Back");
-      return await closed;
-    }
-    const what = counted(preview, noun);
-    if (!(isHarmless && body.ids && preview.count === 1 && !skippedLines(preview).length && !warnings.length)) {
-      const accepted = new Promise((onclick) => {
-        const button = h("button.filled", { onclick, class: !isHarmless && "danger" }, `${verb} ${what}`);
-        show(`${verb} ${what}?`, [scope, subjectLines(preview), h("p", consequence), warnings, skippedLines(preview), leftOutLines(preview)], "Back", button);
-      });
-      if (!(await Promise.race([accepted, closed]))) return;
-    }
+    const plan = await requestPages(options, null, (total) => dialog.show("Counting…", h("p", `${counted(total, noun)} so far`), "Back"));
+    if (!dialog.element.open) return;
+    if (!(isHarmless && isAsNamed(plan, body)) && !(await confirmPlan(dialog, plan, options))) return;
+
     const onPage = (total) => {
       changed = total;
-      const progress = { done: total.count, total: preview.count, percent: (100 * total.count) / preview.count, message: done };
-      return show(`${verb} ${what}`, [progressBar(progress), h("p", "Keep this page open. If you stop, the action is listed as unfinished.")], "Stop");
+      const progress = { done: total.count, total: plan.count, percent: (100 * total.count) / plan.count, message: done };
+      const content = [progressBar(progress), h("p", "Keep this page open. If you stop, the action is listed as unfinished.")];
+      return dialog.show(`${verb} ${counted(plan, noun)}`, content, "Stop");
     };
-    onPage({ count: 0 });
-    const total = await requestPages(options, preview.start, false, onPage);
-    const lateWarnings = Object.entries(total.warnings).filter(([text, tasks]) => tasks > (preview.warnings[text] ?? 0));
-    toast(total.cursor ? `Stopped after ${number(total.count)} of ${what}.` : [`${done} ${counted(total, noun)}.`, lateWarnings.map(warningLine), skippedLines(total)]);
+    onPage(changed);
+    toast(outcome(plan, await requestPages(options, plan, onPage), options));
     options.onDone?.();
   } catch (error) {
     toast([sentence(error.message), changed.count > 0 && ` ${done} at least ${counted(changed, noun)}. Repeat the action for the rest.`], "bad");
   }
-  dialog.close();
+  dialog.element.close();
 }
 
 /**
  * A button for an endpoint that answers with `answer_bulk`, or nothing if the user may not do that.
- * The options are `path` and `body`; the words `verb` ("Retry"), `done` ("Retried"), `noun` and `consequence`; and `onDone`.
- * Its question shows `scope`, the elements that say which tasks are meant.
+ * The options are `path` and `body`; the words `verb` ("Retry"), `done` ("Retried"), `noun` and `consequence`; `disabled`; and `onDone`.
+ * Its confirmation shows `scope`, the elements that say which tasks are meant.
  * An action that `isHarmless` does not ask about a single id without a warning. One that `isQuiet` asks, but its
  * button is not red. One with a `field` first asks for a further value of its body.
  */
@@ -127,10 +140,10 @@ export function bulkAction(page, label, options) {
   if (!page.info.actions.includes(options.path)) return null;
   const onclick = async () => {
     const asked = options.field ? await ask(options) : {};
-    if (asked) await run({ ...options, body: { ...options.body, ...asked } });
+    if (asked) await run({ noun: "task", ...options, body: { ...options.body, ...asked } });
     page.refresh();
   };
-  return h("button", { onclick, class: !options.isHarmless && !options.isQuiet && "danger" }, label);
+  return h("button", { onclick, disabled: options.disabled, class: !options.isHarmless && !options.isQuiet && "danger" }, label);
 }
 
 const WORDS = { move: ["Move", "Moved"], "run-now": ["Run", "Ran"], retry: ["Retry", "Retried"], delete: ["Delete", "Deleted"], revoke: ["Cancel", "Cancelled"], cancel: ["Cancel", "Cancelled"] };

@@ -1,15 +1,24 @@
 // The failures of the list of tasks, grouped by task, exception and raising line.
 
-import { retryButton } from "./actions.js";
+import { deleteButton, retryButton } from "./actions.js";
 import { h } from "./dom.js";
 import { count, number, sentence, sum } from "./format.js";
 import { badge, card, time, url } from "./widgets.js";
 
 const SHOWN_AT_FIRST = 4;
+const COMPARED_MAX = 10;
+
+/** The source that says whether the errors of the largest groups differ. It follows the groups, so that it does not delay them. */
+export function textsSource(page) {
+  const ids = page.data.groups?.groups.filter((group) => group.count > 1 && !group.is_mixed).slice(0, COMPARED_MAX).map((group) => group.id);
+  return ids?.length > 0 && { texts: ["failures/texts", { groups: ids.join(",") }] };
+}
 
 function groupRow(page, group, match) {
   const { id, error } = group;
   const isPartial = page.data.groups.partial.includes(id);
+  const textCount = page.data.texts?.[id];
+  const body = { match: { ...match, group: id } };
   return h(
     "div.failure-group",
     { "data-key": id },
@@ -22,11 +31,12 @@ function groupRow(page, group, match) {
         !group.failed && [" ", badge("Dead letters", "bad")],
       ),
       h("div.mono.toned.bad.two-lines", { title: error.text }, [error.exception, error.text].filter(Boolean).join(": ")),
+      textCount > 1 && h("div.toned.warn", `The texts differ: this is one of at least ${number(textCount)}.`),
       error.line && h("div.mono.faint", error.line),
       error.origin && h("div.faint.two-lines", "In a called task, such as ", h("span.mono", error.origin)),
       h("div.faint", "First ", time(group.first_at), ", last ", time(group.last_at), error.worker && ` on ${error.worker}`, " · ", h("a", { href: url("task", { id: group.example_id }) }, "Example")),
     ),
-    h("div.actions", retryButton(page, { match: { ...match, group: id } })),
+    h("div.actions", retryButton(page, body), deleteButton(page, body)),
   );
 }
 

@@ -1,6 +1,7 @@
 // What the lists of tasks and of workflows share: filters in the address, checked rows, and pages.
 //
 // Such a page has the answer of its endpoint in `page.data.list`, and the ids of the checked rows in `page.state.selected`.
+// After "Select all", that has `ALL` instead. The buttons then act on the filter, exactly as those for all that match do.
 
 import { get } from "./api.js";
 import { h } from "./dom.js";
@@ -8,6 +9,7 @@ import { sentence } from "./format.js";
 import { card, searchBox, select, table, toast } from "./widgets.js";
 
 export const PAGE_SIZE = 50;
+const ALL = Symbol("all that match");
 
 export const options = (label, values) => [["", label], ...values.map((value) => [value, value])];
 export const filter = (page, changes) => page.change({ ...changes, cursor: null });
@@ -19,21 +21,41 @@ export const searchFields = (page, nameLabel, allNames) => [
   select(nameLabel, page.params.task, options(allNames, page.info.task_names), (task) => filter(page, { task })),
 ];
 
-function checkbox(page, label, rows) {
-  const { selected } = page.state;
+export const isAllSelected = (page) => Boolean(page.state.selected?.has(ALL));
+
+/** A row that the filter has only found by another of its tasks is not among all that match. */
+const checkedRows = (page, rows) => rows.filter((row) => (isAllSelected(page) ? !row.found_by : page.state.selected.has(row.id)));
+
+/** A checkbox that replaces the selection with what `selectionAfter` returns for its new state. */
+function checkbox(page, label, checked, selectionAfter) {
   const onchange = ({ target }) => {
-    for (const { id } of rows) target.checked ? selected.add(id) : selected.delete(id);
+    page.state.selected = new Set(selectionAfter(target.checked));
     page.draw();
   };
-  return h("input", { type: "checkbox", "aria-label": label, checked: rows.every(({ id }) => selected.has(id)), onchange });
+  return h("input", { type: "checkbox", "aria-label": label, checked, onchange });
 }
 
-function buttons(page, { rows, noun, isFiltered, actions }) {
+function checkColumn(page, rows) {
+  const checkedIds = checkedRows(page, rows).map(({ id }) => id);
+  const cell = ({ id, name }) => {
+    const others = (isAllSelected(page) ? checkedIds : [...page.state.selected]).filter((each) => each !== id);
+    return checkbox(page, `Select ${name} ${id}`, checkedIds.includes(id), (isChecked) => (isChecked ? [...others, id] : others));
+  };
+  return { title: checkbox(page, "Select all", isAllSelected(page), (isChecked) => (isChecked ? [ALL] : [])), class: "check", width: 40, cell };
+}
+
+function buttons(page, { rows, noun, isFiltered, actions, mayHaveMore }) {
   const { selected } = page.state;
-  if (!selected.size) return actions(null, isFiltered ? " all that match" : " all");
+  const all = isFiltered ? " all that match" : " all";
+  if (!selected.size) return actions(null, all);
+
+  const checked = checkedRows(page, rows);
+  if (isAllSelected(page)) {
+    const hasOtherPages = mayHaveMore || page.params.cursor;
+    return hasOtherPages ? [h("span.faint", "All pages are selected."), actions(null, all)] : actions(null, ` ${checked.length} selected`);
+  }
 
   // When the checked rows leave the list, a button for all rows must not take the place of theirs.
-  const checked = rows.filter(({ id }) => selected.has(id));
   if (checked.length) return actions(checked, ` ${checked.length} selected`);
 
   const onclick = () => {
@@ -54,8 +76,7 @@ export function listCard(page, list) {
   page.state.selected ??= new Set();
 
   const canAct = actions(rows, "").some(Boolean);
-  const checkColumn = canAct && { title: checkbox(page, "Select all", rows), class: "check", width: 40, cell: (row) => checkbox(page, `Select ${row.name} ${row.id}`, [row]) };
-  const content = rows.length ? table([checkColumn, ...columns], rows, (row) => row.id) : whenEmpty;
+  const content = rows.length ? table([canAct && checkColumn(page, rows), ...columns], rows, (row) => row.id) : whenEmpty;
   const hasButtons = canAct && (rows.length > 0 || mayHaveMore);
   return card(hasButtons && title, content, hasButtons && h("div.actions", buttons(page, list)));
 }

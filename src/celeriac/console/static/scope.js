@@ -3,12 +3,8 @@
 import { h } from "./dom.js";
 import { dateTime } from "./format.js";
 
-/** The tabs that a task can enter after it was sent, without a time by which an action could leave it out on every broker. */
-const CHANGING_TABS = {
-  ready: { label: "Waiting", entering: "becomes due" },
-  delayed: { label: "Delayed", entering: "is delayed" },
-  running: { label: "Running", entering: "starts" },
-};
+/** The labels of the tabs of tasks, by the state or the tab in their filter. */
+const TASK_TABS = { ready: "Waiting", delayed: "Delayed", running: "Running" };
 
 /** The labels of the tabs of workflows, by the state in their filter. */
 export const WORKFLOW_TABS = { "": "Open and failed", failed: "Failed", running: "Running", suspended: "Suspended", succeeded: "Succeeded", cancelled: "Cancelled" };
@@ -21,12 +17,11 @@ function groupName(page, id) {
   return group.is_mixed ? "Various errors" : `${group.task}: ${group.error.exception || group.error.text}`;
 }
 
-/** The filter in the body of a request, and whether the number of its tasks can grow. Nothing for a request with ids. */
+/** The filter in the body of a request. Nothing for a request with ids. */
 export function scopeOf(page, { queue, match }) {
   if (!match) return null;
-  const changing = CHANGING_TABS[match.tab ?? match.state];
   const fields = {
-    Tab: changing?.label ?? (match.parked ? "Parked" : "Failed"),
+    Tab: TASK_TABS[match.tab ?? match.state] ?? (match.parked ? "Parked" : "Failed"),
     Queue: queue ?? match.queue ?? "All queues",
     Task: match.task ?? (!match.group && "All tasks"),
     Search: match.search,
@@ -35,15 +30,9 @@ export function scopeOf(page, { queue, match }) {
     From: match.since && dateTime(match.since),
     Before: match.until && dateTime(match.until),
   };
-  return [
-    facts(fields),
-    changing && h("p", `The number can still change: a matching task that ${changing.entering} before the action ends may be included.`),
-  ];
+  return facts(fields);
 }
 
 /** Like `scopeOf`, for a request about workflows. */
 export const workflowScopeOf = ({ match }) =>
-  match && [
-    facts({ Tab: WORKFLOW_TABS[match.state ?? ""], Name: match.task ?? "All names", "Awaited event": match.awaits, Search: match.search }),
-    match.state !== "failed" && h("p", "The number can still change: an open workflow that comes to match before the action ends may be included."),
-  ];
+  match && facts({ Tab: WORKFLOW_TABS[match.state ?? ""], Name: match.task ?? "All names", "Awaited event": match.awaits, Search: match.search });

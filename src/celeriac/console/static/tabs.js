@@ -7,6 +7,7 @@
 import { cancelButton, deleteButton, deleteQueuedButton, moveButton, retryButton, runNowButton, terminateButton } from "./actions.js";
 import { h } from "./dom.js";
 import { duration } from "./format.js";
+import { isAllSelected } from "./list.js";
 import { amount, progressBar, stateStyle, time } from "./widgets.js";
 
 const timeColumn = (title, field = "at") => ({ title, class: "number", width: 116, cell: (task) => time(task[field]) });
@@ -34,13 +35,14 @@ function idsByQueue(rows) {
 }
 
 /** In a queue, only checked tasks can be cancelled, because each cancellation is stored. The button is there before any is checked. */
-function cancelQueuedButton(page, rows, which) {
-  if (rows) return cancelButton(page, bodyOf(rows), which);
+function cancelQueuedButton(page, rows) {
+  const checked = rows ?? (isAllSelected(page) && page.data.list.tasks);
+  if (checked) return cancelButton(page, bodyOf(checked), ` ${checked.length} selected`);
   return page.info.actions.includes("tasks/revoke") && h("button", { disabled: true, title: "Check the tasks that you want to cancel" }, "Cancel selected");
 }
 
 const queuedActions = (state) => (page, rows, { queue, task, search }, which) => {
-  const cancel = cancelQueuedButton(page, rows, which);
+  const cancel = cancelQueuedButton(page, rows);
   // A broker that cannot change its messages can still cancel them.
   if (!page.data.list.can_change) return [cancel];
   const body = rows ? { ids: idsByQueue(rows) } : { queue, match: { state, task, search } };

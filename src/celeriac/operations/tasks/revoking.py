@@ -25,8 +25,18 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from celeriac._core.model.ids import created_at
-from celeriac.operations.bulk import PAGE_SIZE, BulkAction, BulkReport, decode_cursor, distinct_ids, encode_cursor
+from celeriac.operations.bulk import (
+    PAGE_SIZE,
+    BulkAction,
+    BulkReport,
+    PlanRow,
+    decode_cursor,
+    digest_of,
+    distinct_ids,
+    encode_cursor,
+)
 from celeriac.operations.messages import LISTED_MAX
+from celeriac.operations.subjects import shortened
 from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.tasks.listing import TaskFilter, TaskList
 from celeriac.operations.waiting.selection import UNREADABLE
@@ -54,7 +64,8 @@ class RevokeIds(BulkAction):
         return replace(report, cursor=encode_cursor(end) if end < len(self._ids) else None)
 
     def _revoke_page(self, ids: Sequence[str], *, dry_run: bool) -> BulkReport:
-        return _revoke(self._tasks, ids, terminate=self._terminate, dry_run=dry_run)
+        named_max = self._bounds.rows_max if dry_run else 0
+        return revoke_page(self._tasks, ids, terminate=self._terminate, dry_run=dry_run, named_max=named_max)
 
 
 class RevokeMatching(BulkAction):
@@ -81,18 +92,32 @@ class RevokeMatching(BulkAction):
         # some. The first page is therefore as large as possible.
         page = self._task_list.page("running", self._selection, limit=LISTED_MAX, cursor=list_cursor)
         # A generated id tells when its task was sent. For any other id, the start of the run is used.
-        ids = [task.id for task in page.tasks if (created_at(task.id) or task.at or 0) <= began_at]
-        report = _revoke(self._tasks, ids, terminate=self._terminate, dry_run=dry_run)
+        earlier = [task for task in page.tasks if (created_at(task.id) or task.at or 0) <= began_at]
+        selected = {task.id: task for task in earlier if self._bounds.allows(task.id)}
+        report = revoke_page(self._tasks, [*selected], terminate=self._terminate, dry_run=dry_run)
 
-        following = None if page.cursor is None else encode_cursor((began_at, page.cursor))
+        def row_of(task_id: str, effect: str) -> PlanRow:
+            task = selected[task_id]
+            arguments = self._tasks.named_arguments(task.name, task.args, task.kwargs)
+            return PlanRow(task_id, task.name, shortened(arguments), effect)
+
         warnings = {UNREADABLE: page.unreadable} if page.unreadable else {}
-        return replace(report, cursor=following, warnings={**report.warnings, **warnings})
+        return replace(
+            report,
+            cursor=None if page.cursor is None else encode_cursor((began_at, page.cursor)),
+            warnings={**report.warnings, **warnings},
+            rows=[row_of(row.id, row.effect) for row in report.rows[: self._bounds.rows_max]],
+            left_out_count=page.unreadable,
+            planned=[digest_of(row.id) for row in report.rows],
+        )
 
 
-def _revoke(tasks: TaskOperations, ids: Sequence[str], *, terminate: bool, dry_run: bool) -> BulkReport:
+def revoke_page(
+    tasks: TaskOperations, ids: Sequence[str], *, terminate: bool, dry_run: bool, named_max: int = 0
+) -> BulkReport:
     """Revoke the tasks of one page, or with `dry_run` only report on them."""
     # The journals are read first, because the revocation changes what they say.
-    report = tasks.preview_revocation(ids, terminate=terminate)
+    report = tasks.preview_revocation(ids, terminate=terminate, named_max=named_max)
     skipped = dict(report.skipped)
     revoked_ids = [task_id for task_id in ids if task_id not in skipped]
 

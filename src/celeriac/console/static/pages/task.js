@@ -2,6 +2,7 @@
 
 import { deleteButton, retryButton, retryFromButton, retryNowButton, runNowButton, sendEventButton } from "../actions.js";
 import { get, now } from "../api.js";
+import { bulkAction } from "../bulk.js";
 import { h } from "../dom.js";
 import { count, dateTime, duration, number, relative, sentence } from "../format.js";
 import { graph } from "../graph.js";
@@ -51,22 +52,17 @@ const hasFailedStep = ({ id, kept_ids: keptIds }) => keptIds.length > 0 && !kept
 
 // The actions
 
-function effectOfCancelling({ durable, undos, kept_ids: keptIds }) {
-  const effect = undos.cancel_effect && sentence(undos.cancel_effect);
-  if (durable?.end === "FAILURE" && effect) return effect;
-  if (durable?.has_begun) return `It stops after its current step. ${effect || "So far it owes no undo."}`;
-  return keptIds.length ? "It will not finish, and can no longer be retried." : "It will not run.";
+/** The plan of the cancellation names the undos that run, so this says only what else becomes of the task. */
+function consequenceOfCancelling({ durable, kept_ids: keptIds }) {
+  if (keptIds.length || durable?.end === "FAILURE") return "It will not finish, and can no longer be retried.";
+  return durable?.has_begun ? "It stops after its current step." : "What has not started will not run.";
 }
 
-function cancelButton(page, task) {
-  const noun = isWorkflow(page) ? "workflow" : "task";
-  return action(page, "Cancel", {
-    path: "task/revoke",
-    body: { id: task.id },
-    confirm: [`Cancel this ${noun}?`, effectOfCancelling(task)],
-    done: () => `The ${noun} was cancelled.`,
+const cancelButton = (page, task) =>
+  bulkAction(page, "Cancel", {
+    path: "workflows/cancel", body: { ids: [task.id] }, verb: "Cancel", done: "Cancelled", noun: isWorkflow(page) ? "workflow" : "task",
+    consequence: consequenceOfCancelling(task),
   });
-}
 
 const terminateButton = (page, { id, undos }) =>
   action(page, "Terminate", {
@@ -102,10 +98,12 @@ const BUTTONS = {
 function otherActions(page, task) {
   const { id, action: proposed, state, why, queue, durable, running, undos, kept_ids: keptIds } = task;
   // A durable task is also RUNNING while it waits for a call, a limit or a retry. There is then no run to terminate.
-  const isOnWorker = state === "RUNNING" && (durable === null || running !== null);
+  // Nor is there one for a group, which is RUNNING while any of its members is unfinished.
+  const isOpenGroup = state === "RUNNING" && why.kind === "group";
+  const isOnWorker = state === "RUNNING" && !isOpenGroup && (durable === null || running !== null);
   const isFailedCanvas = state !== "REVOKED" && (hasFailedStep(task) || (keptIds.length > 0 && isWorkflow(page)));
   const isUnfinished = proposed !== null && !keptIds.length;
-  const canBeCancelled = (isUnfinished && (state !== "RUNNING" || durable !== null)) || isFailedCanvas || durable?.end === "FAILURE";
+  const canBeCancelled = (isUnfinished && (state !== "RUNNING" || durable !== null)) || isOpenGroup || isFailedCanvas || durable?.end === "FAILURE";
   const possible = {
     retry: keptIds.length > 0 && !task.failure?.obstacle,
     send_event: durable !== null && !["SUCCESS", "REVOKED"].includes(durable.end) && !undos.ending && !undos.cancel_refusal,

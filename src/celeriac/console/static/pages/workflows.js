@@ -106,7 +106,7 @@ function listButtons(page, rows, which) {
 
   const match = matchOf(page, state);
   const hasFailed = state === "failed" || page.data.list.workflows.some((row) => row.can_retry);
-  const failedOnes = state === "failed" ? which : which.replace("all", "all failed");
+  const failedOnes = state === "failed" ? which : which.replace(/all|\d+ selected/, (some) => (some === "all" ? "all failed" : "the failed ones"));
   return [hasFailed && retryWorkflowsButton(page, { match: { ...match, state: "failed" } }, failedOnes), cancelWorkflowsButton(page, { match }, which)];
 }
 

@@ -1,0 +1,102 @@
+// The plan of an action on many tasks, as its confirmation shows it: what it touches, and what it leaves out.
+
+import { h } from "./dom.js";
+import { count, number, sentence, sum } from "./format.js";
+import { url } from "./widgets.js";
+
+/** The most rows in each table, and the most tasks that a plan fixes. They are those of console/bulk.py and operations/bulk.py. */
+const ROWS_MAX = 200;
+const PLANNED_MAX = 20000;
+const NEARNESS = ["matches", "shared", "may_match", "unknown"];
+
+export const EMPTY_REPORT = {
+  count: 0, workflow_count: 0, left_out_count: 0, warnings: {}, skipped: {}, undos: {}, rows: [], left_out_rows: [], error_texts: [], notes: [], planned: [],
+};
+
+const addCounts = (first, second) => ({ ...first, ...Object.fromEntries(Object.entries(second).map(([key, value]) => [key, value + (first[key] ?? 0)])) });
+const distinct = (...lists) => [...new Set(lists.flat())];
+const byNearness = (first, second) => NEARNESS.indexOf(first.nearness) - NEARNESS.indexOf(second.nearness);
+
+/** The sum of the earlier pages and a further one, like `add_reports` of the server. */
+export function addReports(total, page) {
+  const planned = total.planned && page.planned && [...total.planned, ...page.planned];
+  return {
+    start: total.start ?? page.start,
+    cursor: page.cursor,
+    count: total.count + page.count,
+    workflow_count: total.workflow_count + page.workflow_count,
+    left_out_count: total.left_out_count + page.left_out_count,
+    warnings: addCounts(total.warnings, page.warnings),
+    undos: addCounts(total.undos, page.undos),
+    skipped: { ...total.skipped, ...page.skipped },
+    rows: [...total.rows, ...page.rows].slice(0, ROWS_MAX),
+    left_out_rows: [...total.left_out_rows, ...page.left_out_rows].sort(byNearness).slice(0, ROWS_MAX),
+    error_texts: distinct(total.error_texts, page.error_texts),
+    notes: distinct(total.notes, page.notes),
+    planned: planned && planned.length <= PLANNED_MAX ? planned : null,
+  };
+}
+
+/** How many more rows the tables have room for, as a request gives that. */
+export const roomIn = (total) => ({ rows_max: ROWS_MAX - total.rows.length, left_out_max: ROWS_MAX - total.left_out_rows.length });
+
+/** What a report has counted, such as "2 workflows and 3 tasks". `noun` names whatever is not known to be a workflow. */
+export function counted({ count: all, workflow_count: workflowCount }, noun) {
+  if (!workflowCount || noun === "workflow") return count(all, noun);
+  const workflows = count(workflowCount, "workflow");
+  return all > workflowCount ? `${workflows} and ${count(all - workflowCount, noun)}` : workflows;
+}
+
+/** The end of a sentence, such as " and runs 13 undos (shop.refund)". */
+export function undosOf({ undos }) {
+  const names = Object.keys(undos).sort();
+  return names.length ? ` and runs ${count(sum(Object.values(undos)), "undo")} (${names.join(", ")})` : "";
+}
+
+export const warningLine = ([text, tasks]) => h("p.warning", h("b", `${count(tasks, "task")}: `), text);
+
+/** The warnings that the rows do not already give for all tasks to which they apply. */
+function furtherWarnings({ warnings, rows, left_out_rows: leftOutRows }) {
+  const effects = [...rows, ...leftOutRows].map((row) => row.effect);
+  const shownCount = (text) => sum(effects.map((effect) => effect.split(text.replace(/\.$/, "")).length - 1));
+  return Object.entries(warnings).filter(([text, tasks]) => shownCount(text) < tasks);
+}
+
+/** A link opens another tab, so that the confirmation stays. */
+function rowCells({ id, name, arguments: text, error }) {
+  return [
+    h("td", { "data-wide": true }, h("a", { href: url("task", { id }), target: "_blank", title: id, class: !name && "mono" }, name || id)),
+    h("td", { "data-wide": true }, text && h("div.mono", text), error && h("div.mono.toned.bad.two-lines", { title: error }, error)),
+  ];
+}
+
+function planTable(lastTitle, rows, total, lastCell) {
+  const head = h("thead", h("tr", ["Name", "Arguments", lastTitle].map((title) => h("th", title))));
+  const body = h("tbody", rows.map((row) => h("tr", rowCells(row), h("td", { "data-wide": true }, lastCell(row)))));
+  const rest = total > rows.length && h("p.rest", `These are the first ${number(rows.length)} of ${number(total)}.`);
+  return [h("div.rows", { tabindex: 0 }, h("table", head, body)), rest];
+}
+
+function leftOutTable(plan) {
+  const skipped = Object.entries(plan.skipped).map(([id, effect]) => ({ id, effect, nearness: "named" }));
+  const total = plan.left_out_count + skipped.length;
+  if (!total) return null;
+
+  const rows = [...skipped, ...plan.left_out_rows].slice(0, ROWS_MAX);
+  const matching = rows.filter((row) => row.nearness === "matches").length;
+  const atLeast = matching === ROWS_MAX ? "at least " : "";
+  const summary = [h("b", `Left out: ${number(total)}`), matching > 0 && `, of which ${atLeast}${number(matching)} ${matching === 1 ? "matches" : "match"} the filter`];
+  return h("details.left-out", { open: !plan.count }, h("summary", summary), planTable("Reason", rows, total, (row) => sentence(row.effect)));
+}
+
+/** The two tables of a plan, with what else is to be read first. `effect` says what happens to every row. */
+export function planContent(plan, effect) {
+  const effectCell = (row) => [effect, row.effect && h("div.toned.warn", sentence(row.effect))];
+  return [
+    plan.error_texts.length > 1 && h("p.warning", `The texts of their errors differ: there are at least ${number(plan.error_texts.length)}.`),
+    plan.notes.map((note) => h("p", note)),
+    plan.rows.length > 0 && h("section.touched", planTable("Effect", plan.rows, plan.count, effectCell)),
+    furtherWarnings(plan).map(warningLine),
+    leftOutTable(plan),
+  ];
+}
