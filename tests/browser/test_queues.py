@@ -52,7 +52,7 @@ def test_the_tenant_that_floods_a_queue_is_found_and_moved_aside(shop, page):
     page.get_by_role("button", name="Move all that match").click()
     page.get_by_label("Target queue").fill("slow")
     page.keyboard.press("Enter")
-    expect(page.get_by_role("dialog")).to_contain_text("Move 1,300 tasks?")
+    expect(page.get_by_role("dialog")).to_contain_text("Moves 1,300 tasks")
     page.locator("dialog").get_by_role("button", name="Move").click()
     expect(page.get_by_text("Moved 1,300 tasks.")).to_be_visible()
     expect(page.get_by_text("No tasks match")).to_be_visible()

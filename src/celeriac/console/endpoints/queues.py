@@ -207,7 +207,7 @@ def resume_task(cluster: Cluster, task: Name) -> dict[str, Any]:
 
 
 @action("queues/purge")
-def purge(cluster: Cluster, queue: Name) -> dict[str, Any]:
+def purge(cluster: Cluster, queue: Name, page: BulkPage | None = None) -> dict[str, Any]:
     """Delete the ready and delayed messages of a queue, and return their number."""
     cluster.operations.queues.get(queue)
-    return {"count": cluster.operations.queues.purge(queue)}
+    return answer_bulk(cluster.operations.queues.purging(queue), page)

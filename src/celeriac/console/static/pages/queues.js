@@ -1,3 +1,4 @@
+import { bulkAction } from "../bulk.js";
 import { chart } from "../charts.js";
 import { h } from "../dom.js";
 import { count, number, searchWord, sentence, span } from "../format.js";
@@ -26,12 +27,12 @@ function actions(page, { queue, paused, ready, blocked, delayed, timers }) {
   return h(
     "div.actions",
     page.info.can_pause && action(page, label, { path, body: { queue }, done }),
-    action(page, "Purge", {
+    bulkAction(page, "Purge", {
       path: "queues/purge",
       body: { queue },
       disabled: !queued,
-      confirm: [`Purge queue ${queue}?`, `Its waiting and delayed tasks, including durable ones, now ${number(queued)}, are deleted for good. Claimed tasks stay.`],
-      done: (answer) => `Deleted ${count(answer.count, "message")}.`,
+      verb: "Purge", done: "Deleted", noun: "message",
+      consequence: `The waiting and delayed tasks of queue ${queue}, including durable ones, are deleted for good. Claimed tasks stay.`,
     }),
   );
 }

@@ -4,7 +4,7 @@ import { now } from "../api.js";
 import { unreadableNotice } from "../bulk.js";
 import { h } from "../dom.js";
 import { count, dateTime, number, searchWord, sentence } from "../format.js";
-import { failureGroups } from "../groups.js";
+import { failureGroups, textsSource } from "../groups.js";
 import { filter, given, listCard, options, PAGE_SIZE, pager, searchFields } from "../list.js";
 import { sendButton } from "../send.js";
 import { TABS } from "../tabs.js";
@@ -164,7 +164,7 @@ export default {
       list: ["tasks", { tab, ...matchOf(page), cursor: page.params.cursor, limit: PAGE_SIZE }],
       counts: ["tasks/counts", sharedMatch(page)],
       values: ["tasks/values", { tab, ...matchOf(page), by: page.params.by }],
-      ...(tab === "failed" && { groups: ["failures", matchOf(page)] }),
+      ...(tab === "failed" && { groups: ["failures", matchOf(page)], ...textsSource(page) }),
     };
   },
   render(page) {
