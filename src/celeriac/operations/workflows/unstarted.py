@@ -15,6 +15,7 @@ from celeriac._core.model.errors import AccessDenied, NoStateStore, RightMissing
 from celeriac._core.model.marks.durable import caller_in
 from celeriac._core.model.marks.internal_tasks import UNLISTED_TASKS
 from celeriac._core.model.message import Message
+from celeriac._core.model.states import REVOKED
 from celeriac._core.monitoring.search import Match
 from celeriac._core.runtime.batches import batched
 from celeriac._features.durable.journals.messages import is_continuation
@@ -79,6 +80,8 @@ def _unlisted(connections: Connections, messages: Sequence[Message]) -> list[Mes
 
     store = connections.broker().failures
     known_ids = {*begun_journals(connections.app, [*positions]), *(() if store is None else store.cancelled(messages))}
+    records = zip(positions, connections.records([*positions]), strict=True)
+    known_ids.update(task_id for task_id, record in records if record is not None and record.state == REVOKED)
     known_ids.update(task_id for task_id, end_id in end_ids.items() if end_id in listed_end_ids)
     return [message for message in messages if message.id not in known_ids and not _has_durable_caller(message)]
 
