@@ -55,6 +55,10 @@ class Operator:
     def press(self, label: str) -> None:
         self.page.get_by_role("button", name=label, exact=True).click()
 
+    def press_for_selection(self, verb: str) -> None:
+        """Press a button after "Select all". If a full page may have a next one, its label has no number."""
+        self.page.get_by_role("button", name=re.compile(f"^{verb} ({ROWS} selected|all that match)")).click()
+
     def read(self, title: str, row_count: int = ROWS) -> None:
         """Check the sentence and the table of a confirmation, whose last row the wheel must reach."""
         expect(self.dialog.locator("h2")).to_have_text(title)
@@ -151,6 +155,23 @@ def test_the_page_of_a_group_announces_its_refunds(orders, shop, page, operator)
     await_ledger(orders, "refund", ACME[:4])
 
 
+def test_running_tasks_are_terminated(orders, shop, page, operator):
+    (orders.folder / "held").touch()
+    orders.start_worker("-P", "asyncio", "-c", "60")
+    send(shop, "export", ACME + GLOBEX)
+    await_ledger(orders, "begin", ACME + GLOBEX)
+
+    page.goto("#/tasks?tab=running&search=tenant%3Dacme")
+    expect(page.locator("tbody tr")).to_have_count(ROWS)
+    operator.press("Terminate all that match")
+    operator.read("Terminates 50 tasks")
+    operator.accept("Terminated 50 tasks.")
+
+    await_ledger(orders, "end", ACME)
+    (orders.folder / "held").unlink()
+    await_ledger(orders, "export", GLOBEX)
+
+
 def test_failed_workflows_are_retried(orders, shop, page, operator):
     (orders.folder / "broken").touch()
     orders.start_worker("-c", "2", "--task-history")
@@ -162,7 +183,7 @@ def test_failed_workflows_are_retried(orders, shop, page, operator):
 
     page.goto("#/workflows?state=failed&search=tenant%3Dacme")
     page.get_by_label("Select all").click()
-    operator.press("Retry 50 selected")
+    operator.press_for_selection("Retry")
     operator.read("Retries 50 workflows")
     operator.accept("Retried 50 workflows.")
     await_ledger(orders, "refund", ACME)
@@ -206,12 +227,12 @@ def test_waiting_tasks_are_run_moved_cancelled_deleted_and_purged(orders, shop, 
     send(shop, "mail", calls_of("cancelled") + calls_of("deleted"))
 
     select_all("delayed", "early")
-    operator.press("Run 50 selected now")
+    operator.press_for_selection("Run")
     operator.read("Runs 50 delayed tasks")
     operator.accept("Made ready 50 delayed tasks.")
 
     select_all("waiting", "moved")
-    operator.press("Move 50 selected")
+    operator.press_for_selection("Move")
     page.get_by_label("Target queue").fill("celery")
     operator.press("Continue")
     operator.read("Moves 50 tasks to celery")
@@ -219,7 +240,7 @@ def test_waiting_tasks_are_run_moved_cancelled_deleted_and_purged(orders, shop, 
 
     for tenant, verb, does in (("cancelled", "Cancel", "Cancels"), ("deleted", "Delete", "Deletes")):
         select_all("waiting", tenant)
-        operator.press(f"{verb} 50 selected")
+        operator.press_for_selection(verb)
         operator.read(f"{does} 50 tasks")
         expect(operator.rows.last).to_contain_text(f"tenant='{tenant}'")
         operator.accept(f"{tenant.title()} 50 tasks.")

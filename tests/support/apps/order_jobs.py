@@ -1,7 +1,8 @@
-"""A shop with tenants. Each charge, refund and mail is a line in the file ``ledger``, which is the shop's own data."""
+"""A shop with tenants. Each charge, refund, mail and export is a line in the file ``ledger``, which is the shop's own data."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 from pathlib import Path
@@ -39,6 +40,16 @@ def make_app(**settings) -> Celeriac:
         if Path("broken").exists():
             raise RuntimeError(("no such mailbox", "the server is busy", "the text is too long")[number % 3])
         record("mail", tenant, number)
+
+    @app.task(name="shop.export")
+    async def export(tenant, number):
+        record("begin", tenant, number)
+        try:
+            while os.path.exists("held"):  # noqa: ASYNC110, ASYNC240, PTH110 - the test removes it in another process
+                await asyncio.sleep(0.2)
+            record("export", tenant, number)
+        finally:
+            record("end", tenant, number)
 
     return app
 
