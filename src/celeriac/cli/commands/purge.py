@@ -22,6 +22,7 @@ from celeriac.cli.filters import names_option
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted, one_line
 from celeriac.cli.typed_options import pass_group
+from celeriac.operations import BulkAction, BulkReport
 from celeriac.operations.deployment.clearing import StoreClearing
 from celeriac.operations.waiting.ending import may_have_waiting_tasks
 
@@ -85,12 +86,7 @@ def purge(invocation: Invocation, /, options: _PurgeOptions) -> int:
         click.echo(_NO_UNDOS, err=True)
 
     actions = {name: queues.purging(name) for name in names}
-    plans = {} if options.force else {name: action.preview() for name, action in actions.items()}
-    for plan in plans.values():
-        show_plan(plan)
-    if not options.force:
-        total = sum(plan.count for plan in plans.values())
-        confirm(f"Permanently delete {counted(total, 'message')} from {', '.join(names)}?", "-f")
+    plans = {} if options.force else _confirmed_plans(actions)
 
     # On RabbitMQ, delayed tasks wait in delay queues that all queues share, and that a purge leaves alone. These tasks
     # are counted both before and after the purge, because one count can miss a task that is just entering or leaving
@@ -113,6 +109,17 @@ def purge(invocation: Invocation, /, options: _PurgeOptions) -> int:
             "Keep the workers stopped and purge again when the tasks are due, or cancel them.",
         )
     return 0
+
+
+def _confirmed_plans(actions: Mapping[str, BulkAction]) -> dict[str, BulkReport]:
+    """Show the plan for each queue, and ask."""
+    plans = {name: action.preview() for name, action in actions.items()}
+    for plan in plans.values():
+        show_plan(plan)
+
+    total = sum(plan.count for plan in plans.values())
+    confirm(f"Permanently delete {counted(total, 'message')} from {', '.join(plans)}?", "-f")
+    return plans
 
 
 def _contents(app: Celeriac, names: Sequence[str] = ()) -> str:

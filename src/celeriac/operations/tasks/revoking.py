@@ -107,7 +107,6 @@ class RevokeMatching(BulkAction):
             cursor=None if page.cursor is None else encode_cursor((began_at, page.cursor)),
             warnings={**report.warnings, **warnings},
             rows=[row_of(row.id, row.effect) for row in report.rows[: self._bounds.rows_max]],
-            left_out_count=page.unreadable,
             planned=[digest_of(row.id) for row in report.rows],
         )
 
