@@ -88,6 +88,7 @@ def test_failures_are_found_from_the_chart_and_retried_by_search_selection_and_g
     check_widths(page, "failed-runs")
     page.get_by_label("Select all").check()
     press(page, "Retry 1 selected")
+    confirm(page, "Retry")
     await_failures(shop, 9)
 
     page.goto("#/tasks?tab=failed")
