@@ -125,7 +125,7 @@ def test_a_queue_is_paused_resumed_and_purged_after_a_question(page, shop):
     press(page.get_by_role("dialog"), "Back")
     assert shop._celeriac.producer.broker().admin.depth(["mail"])[0].ready == 1
     press(page, "Purge")
-    press(page.get_by_role("dialog"), "Purge")
+    confirm(page, "Purge")
     expect(page.get_by_text("Deleted 1 message.")).to_be_visible()
     page.get_by_role("link", name="Show its tasks").click()
     expect(page.get_by_text("No tasks match")).to_be_visible()
@@ -142,7 +142,7 @@ def test_a_schedule_is_paused_and_run_and_a_scheduled_task_is_revoked(page, shop
     page.goto(f"#/task?id={shop.send_task('add', (1, 2), countdown=7300).id}")
     expect(page.locator(".why")).to_contain_text(", in 2h")
     press(page, "Cancel")
-    press(page.get_by_role("dialog"), "Cancel")
+    confirm(page, "Cancel")
     expect(page.locator(".heading .badge")).to_have_text("Cancelled")
 
 
