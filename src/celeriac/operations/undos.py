@@ -115,7 +115,7 @@ def effect_of_revocation(stored: StoredJournal, owing_journals: Sequence[StoredJ
 def undo_tasks_of_cancellation(stored: StoredJournal, owing_journals: Sequence[StoredJournal]) -> list[str]:
     """Return the name of the task of each undo that `effect_of_revocation` announces for a cancellation."""
     undone = _undone_with(stored, owing_journals)
-    return [note.undo_task for owing in undone for note in rules.owed_undos(owing.steps).values()]
+    return [note.undo_task for owing in undone for note in owed_undos(owing.steps).values()]
 
 
 def _undone_with(stored: StoredJournal, owing_journals: Sequence[StoredJournal]) -> list[StoredJournal]:

@@ -9,6 +9,7 @@ sources:
 - `debts.py` has the failed durable tasks that owe undos, and those whose cancellation no worker has taken yet.
 - `cancelled.py` has the other cancelled workflows, from the task history.
 
+`unstarted.py` finds the calls that a filter would select once they have started, for the plan of a cancellation.
 `durable_steps.py` decides when a durable task and its canvas share one row.
 `model.py` has the values of the list, `matching.py` compares them with a filter, and `actions.py` cancels and retries.
 `calls.py` follows a durable task to the members that it waits for, and `progress.py` adds what those say to its row.

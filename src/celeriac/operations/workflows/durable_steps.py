@@ -20,7 +20,7 @@ from celeriac._core.model.workflows.derived_ids import is_derived
 from celeriac._core.monitoring.history.workflows import WorkflowRecord
 from celeriac._core.monitoring.search import Match
 from celeriac._core.monitoring.shown_calls import ShownCall
-from celeriac._features.durable.rules import Journal
+from celeriac._features.durable.rules.records import Journal
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import canvas_position_of
 from celeriac.operations.workflows.identity import identity_of_record
