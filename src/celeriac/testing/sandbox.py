@@ -16,7 +16,7 @@ import json
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import copy_context
@@ -28,12 +28,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from celeriac._client.control import make_control_channel
+from celeriac._client.options import pool_of
 from celeriac._client.producer import transaction_refused
 from celeriac._client.state import StateConnection
 from celeriac._core.control.messages import control_topic, decode_request
 from celeriac._core.execution.coroutines import CoroutineRunner
 from celeriac._core.execution.preloads import preloads
 from celeriac._core.model import ports
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.marks.equal_calls import read_stamp
 from celeriac._core.model.message import DeadLetter, Message
 from celeriac._core.model.runs.context import get_worker_run
@@ -778,7 +780,7 @@ class Sandbox:
             config = replace(config, results=replace(config.results, is_disabled=False))  # the store is the sandbox's
             # A call that does not fit its task's parameters usually waits for a worker with other code. There is none.
             config = replace(config, policy=replace(config.policy, unfit_wait_s=0.0))
-            config = with_pools_of(config, (task._celeriac.policy for task in tasks.values()))
+            config = with_pools_of(config, _policies_with_pools(tasks))
             queues = config.queues if "queues" in self._worker else None
 
             broker = self._worker_broker()
@@ -795,6 +797,14 @@ class Sandbox:
             )
             self._node = SandboxNode(config, tasks, resources, self._crashes, self._record_run)
         return self._node
+
+
+def _policies_with_pools(tasks: Mapping[str, Any]) -> Iterator[TaskPolicy]:
+    """Yield the policies of the tasks that ask for a pool. Making those of a large app would take most of a test's time."""
+    for task in tasks.values():
+        task._celeriac.annotate()
+        if pool_of(task) is not None:
+            yield task._celeriac.policy
 
 
 def _name_of(task: object) -> str | None:

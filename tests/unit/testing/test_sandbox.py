@@ -9,7 +9,7 @@ from unittest.mock import ANY
 
 import pytest
 
-from celeriac import Celeriac, chain, exceptions, group
+from celeriac import Celeriac, Task, chain, exceptions, group
 from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, WorkerLostError
 from celeriac.operations import WaitingFilter
 from celeriac.testing import Sandbox
@@ -635,3 +635,21 @@ def test_a_filter_deletes_a_task_that_was_sent_after_the_clock_has_advanced(app,
     report = app.operations.queues.deleting("celery", WaitingFilter(task="mail")).run()
 
     assert (report.count, result.state) == (1, "REVOKED")
+
+
+def test_a_test_does_not_pay_for_the_policies_of_tasks_that_it_does_not_use():
+    reads = []
+
+    class Counting(Task):
+        send_events = property(lambda self: reads.append(self.name) or True)
+
+    with Celeriac("large", broker="memory://", set_as_current=False) as large_app:
+        used, _unused = (
+            large_app.task(name=name, base=Counting, shared=False)(lambda: 1) for name in ("used", "unused")
+        )
+        large_app.finalize()
+        reads.clear()
+
+        with Sandbox(large_app):
+            assert used.delay().get() == 1
+    assert set(reads) == {"used"}
