@@ -189,6 +189,10 @@ class DjangoChords(ChordStore):
 
     def _keep_result(self, part: HeaderResult, progress: _Progress, *, stores_result: bool) -> None:
         """Keep a task's result for the chord's body, in its own row or else in the progress."""
+        # If the node's write is refused too, the task is counted again as a failure. The chord has its value by then.
+        if part.is_failure and part.task_id in progress.unstored:
+            return
+
         if stores_result:
             self._ensure_stored(part)
             progress.unstored.pop(part.task_id, None)
