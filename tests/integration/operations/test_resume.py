@@ -16,11 +16,16 @@ import pytest
 import sqlalchemy as sa
 
 from celeriac import Celeriac, chain, chord, group
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.model.message import Settlement
+from celeriac._core.model.runs.context import RunEnvironment
 from celeriac.exceptions import ChordError, MaxRetriesExceededError, Reject, SoftTimeLimitExceeded
 from celeriac.operations import FailureFilter
 from celeriac.operations.failed import actions as letter_actions
 from celeriac.operations.failed import resume
 from celeriac.operations.failed.resume import prepare_resume
+from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
+from celeriac.worker.child.execute import perform
 from support.manual_worker import Shop, on_all_stores, shop
 from support.memory_app import plain_environment
 from support.proof_size import sized
@@ -220,6 +225,40 @@ def test_a_chord_on_a_store_that_cannot_count_again_says_so(shop, tmp_path):
     assert "cannot count a member of a chord again" in shop.preview("a").obstacle
     shop.retry("a")
     assert (shop.app.AsyncResult("a").state, result.state) == ("PENDING", "FAILURE")
+
+
+@pytest.mark.never_rerun
+def test_a_retry_repeats_no_error_callback_of_a_chord_that_cannot_count_again(shop, tmp_path):
+    (tmp_path / "results").mkdir()
+    shop.app.conf.update(result_backend=f"file://{tmp_path}/results")
+    result = shop.start(chord(map(shop.s, "abc"), shop.s("body").on_error(shop.refund.s())), *"abc")
+    for ids in ("a", "bc"):
+        shop.retry(*ids)
+        shop.work()
+    assert (result.state, shop.refunds, shop.succeeded) == ("FAILURE", ["body"], Counter("abc"))
+
+
+@pytest.mark.never_rerun
+@on_all_stores
+def test_a_retry_of_the_member_that_has_completed_a_chord_does_not_repeat_the_body(shop):
+    result = chord(map(shop.s, "ab"), shop.s("body")).delay()
+    shop.perform()()
+    last = shop.held[0]
+    shop.perform()  # it is counted, but its outcome is not committed
+
+    # This is how a worker ends a task whose result the store refuses.
+    slot = ExecutionSlot(ProcessEnv(RunEnvironment("celery@test"), shop.app._celeriac.worker_config().results))
+    refusal = FinalState("FAILURE", "BackendRejected", ("its outcome cannot be stored",))
+    ended = perform(shop.app._celeriac.load_tasks(), last.message, slot, final_state=refusal)
+    slot.close()
+    shop.broker.settle([Settlement(last.receipt, ended.verdict, (), ended.follow_ups)])
+    shop.work()
+    assert result.get(timeout=WAIT_S) == [["a", "b"], "body"]
+
+    assert "its body will not run again" in shop.preview("b").obstacle
+    shop.retry("b")
+    shop.work()
+    assert shop.succeeded == Counter(a=1, b=2, body=1)
 
 
 def test_the_same_group_result_waits_for_a_retried_member(shop):

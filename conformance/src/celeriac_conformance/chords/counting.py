@@ -49,6 +49,18 @@ class ChordCountingTests(ChordTestBase):
         assert self.add_result("g", "c", 2) == first
         assert self.add_result("g", "stranger", 3) is None
 
+    def test_a_sealed_chord_gives_its_results_to_nobody_and_an_open_one_cannot_be_sealed(self) -> None:
+        self.register_chords("g", 2)
+        self.add_result("g", "a", 0)
+        assert [self.store.seal("g", ["a", "b"]), self.store.seal("unknown", ["a"])] == [False, False]
+        completed = self.add_result("g", "b", 1)
+        assert completed == CompletedHeader(entries_of("ab"))
+
+        assert [self.store.seal("g", ["a"]), self.store.seal("g", ["b"], dry_run=True)] == [True, True]
+        assert self.add_result("g", "b", 1) == completed
+        assert [self.store.seal("g", ["b"]), self.store.seal("g", ["b"])] == [True, True]
+        assert [self.add_result("g", "b", 1), self.add_result("g", "a", 0)] == [None, None]
+
     def test_a_chord_of_one_task_is_complete_at_once(self) -> None:
         self.register_chords("g", 1)
         assert self.add_result("g", "a", 0) == CompletedHeader(entries_of("a"))

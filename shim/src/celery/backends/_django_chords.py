@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any
 
@@ -30,7 +30,7 @@ from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.message import Ack, Head, Record, Settlement
 from celeriac._core.model.ports import ChordStore
 from celeriac._core.model.stores.unknown_errors import is_unknown
-from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult, SharedForm
+from celeriac._core.model.workflows.chords import SEALED, ChordHeader, CompletedHeader, HeaderResult, SharedForm
 from celeriac._core.wire.chords import OFFLOADED, decode_part, decode_saved_group, encode_part, encode_saved_group
 from celeriac._core.wire.records import RecordHead, decode_record, encode_failure, encode_success
 from celeriac._core.wire.result_formats import ResultFormats
@@ -130,6 +130,16 @@ class DjangoChords(ChordStore):
             raise StoreRejected(str(error)) from error
         self._evidence.note_committed([attempt])
         return completed
+
+    def seal(self, group_id: str, task_ids: Collection[str], dry_run: bool = False) -> bool:
+        """Keep these tasks from completing a chord again, and return whether it has completed for good."""
+        progress = self._read_progress(group_id)
+        if progress is None:
+            return self._unshared.seal(group_id, task_ids, dry_run)
+
+        if progress.completed_by in task_ids and not dry_run:
+            self._write_progress(group_id, _Progress(completed_by=SEALED))
+        return bool(progress.completed_by)
 
     def _add_result(self, part: HeaderResult, *, stores_result: bool) -> CompletedHeader | None:
         with self._locked_counter(part.group_id) as counter:

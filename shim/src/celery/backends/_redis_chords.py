@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 from celeriac._core.model.ports import Backend, ChordStore
@@ -60,3 +60,6 @@ class RedisChords(ChordStore):
 
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         return self._store_of(part.group_id).add_result(part)
+
+    def seal(self, group_id: str, task_ids: Collection[str], dry_run: bool = False) -> bool:
+        return self._store_of(group_id).seal(group_id, task_ids, dry_run)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.ports import AtomicKvStore, ChordStore, KvStore
 from celeriac._core.model.states import FAILURE
-from celeriac._core.model.workflows.chords import SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.workflows.chords import SEALED, SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.wire.chords import decode_saved_group
 from celeriac._core.wire.result_formats import ResultFormats
 from celeriac.adapters.base.chords import header_sort_key, results_ttl_s
@@ -47,7 +47,7 @@ class _Chord(msgspec.Struct, frozen=True, array_like=True):
     added: tuple[str, ...] = ()
     """The ids of the tasks that were added to the header while it ran."""
     completed_by: str = ""
-    """The id of the task that has completed the chord, which never changes afterwards."""
+    """The id of the task that has completed the chord. Only `seal` changes it afterwards."""
     has_early_results: bool = False
     """Whether a result came before the size. The task in the last slot may then have ended without completing it."""
 
@@ -202,6 +202,15 @@ class CountedChords(ChordStore):
         values = dict(zip(keys, self._kv.get_many(keys), strict=True))
         return _take_results(self._kv, values, chord.saved, part.expires_s)
 
+    def seal(self, group_id: str, task_ids: Collection[str], dry_run: bool = False) -> bool:
+        """Keep these tasks from completing a chord again, and return whether it has completed for good."""
+        key = _key(group_id, "chord")
+        (stored,) = self._kv.get_many([key])
+        chord = _Chord() if stored is None else _decode_chord(stored)
+        if chord.completed_by in task_ids and not dry_run:
+            self._kv.compare_and_set(key, stored, _encode(replace(chord, completed_by=SEALED)), _ttl_s(chord.until))
+        return bool(chord.completed_by)
+
     def _adopt(self, group_id: str) -> _Chord | None:
         """Register a chord that a Celery client has begun, and return it.
 
@@ -322,6 +331,17 @@ class PolledChords(ChordStore):
         if not chord.saved:  # the keys of a flat header are positions, whose values are the ids of its tasks
             keys = [_key(group_id, "result", (task_id or b"").decode()) for task_id in kv.get_many(keys)]
         return _take_results(kv, dict(zip(keys, kv.get_many(keys), strict=True)), chord.saved, part.expires_s)
+
+    def seal(self, group_id: str, task_ids: Collection[str], dry_run: bool = False) -> bool:
+        """Keep these tasks from completing a chord again, and return whether it has completed for good."""
+        elected = _key(group_id, "completed_by")
+        stored, completed_by = self._kv.get_many([_key(group_id, "chord"), elected])
+        if stored is None or completed_by is None:
+            return False
+
+        if completed_by.decode() in task_ids and not dry_run:
+            self._kv.set(elected, SEALED.encode(), _ttl_s(_decode_chord(stored).until))
+        return True
 
     def _read(self, part: HeaderResult) -> tuple[_Chord, bytes | None]:
         """Return the chord and the id of the task that has completed it.

@@ -43,7 +43,7 @@ from __future__ import annotations
 import math
 import re
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -191,6 +191,16 @@ class RedisChordStore(ChordStore):
             ]
             refused += self._connection.shared.eval_write(script("chord_add_results"), keys, args)
         return [task_id.decode() for task_id in refused]
+
+    def seal(self, group_id: str, task_ids: Collection[str], dry_run: bool = False) -> bool:
+        """Keep these tasks from completing a chord again, and return whether it has completed for good."""
+        keys = self._keys(group_id)
+        markers = [keys.saved + _COMPLETED_BY + task_id for task_id in task_ids]
+        commands: list[Command] = [("EXISTS", keys.dispatch, *markers)]
+        if markers and not dry_run:
+            commands.append(("DEL", *markers, *(keys.saved + _RESULTS + task_id for task_id in task_ids)))
+        found_count, *_ = run_repeatable(self._connection.shared, commands, is_write=not dry_run)
+        return bool(found_count)
 
     def progress(self, group_id: str) -> Progress | None:
         """Return how many header tasks of an open or failed chord are counted."""

@@ -10,7 +10,7 @@ its failures has a ``keep_s`` above 0.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
@@ -20,7 +20,14 @@ from msgspec.structs import replace
 from celeriac._core.model.ports import ChordStore
 from celeriac._core.model.ports.transfer import StoredChord
 from celeriac._core.model.runs.progress import Progress
-from celeriac._core.model.workflows.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult, SharedForm
+from celeriac._core.model.workflows.chords import (
+    SEALED,
+    ChordFailures,
+    ChordHeader,
+    CompletedHeader,
+    HeaderResult,
+    SharedForm,
+)
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.chords import (
     COMPLETED_CHORD_TTL_S,
@@ -215,6 +222,10 @@ class SqlChords(ChordStore):
             return _Ordinary.NOT_POSSIBLE
         return self._tables.write(_count_ordinary, parts, last_id)
 
+    def seal(self, group_id: str, task_ids: Collection[str], dry_run: bool = False) -> bool:
+        """Keep these tasks from completing a chord again, and return whether it has completed for good."""
+        return self._tables.write(_seal, group_id, () if dry_run else task_ids)
+
     def progress(self, group_id: str) -> Progress | None:
         """Return how many header tasks of an open or failed chord are counted."""
         return self._db.read(_read_progress, group_id)
@@ -236,6 +247,13 @@ def register_chords(conn: sa.Connection, headers: Sequence[ChordHeader]) -> None
 def _read_progress(conn: sa.Connection, group_id: str) -> Progress | None:
     row = conn.execute(_PROGRESS, {"group_id": group_id}).first()
     return None if row is None else Progress(int(row.counted), int(row.size))
+
+
+def _seal(conn: sa.Connection, group_id: str, task_ids: Collection[str]) -> bool:
+    completed_by = conn.scalar(sa.select(chord.c.completed_by).where(chord.c.id == group_id))
+    if completed_by in task_ids:
+        conn.execute(chord.update().where(chord.c.id == group_id).values(completed_by=SEALED))
+    return completed_by is not None
 
 
 def _is_registered(conn: sa.Connection, group_id: str) -> bool:

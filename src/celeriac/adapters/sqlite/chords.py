@@ -26,7 +26,7 @@ mark in the log  key of the log      offset of a chord, as text                 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from celeriac._core.model.ports import ChordStore
 from celeriac._core.model.ports.transfer import StoredChord
 from celeriac._core.model.runs.progress import Progress
-from celeriac._core.model.workflows.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.workflows.chords import SEALED, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.adapters.base.chords import (
     COMPLETED_CHORD_TTL_S,
     DROPS_MAX,
@@ -146,6 +146,13 @@ class SqliteChords(ChordStore):
         """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
         return self._handle.connection().write(_add_results, parts)
 
+    def seal(self, group_id: str, task_ids: Collection[str], dry_run: bool = False) -> bool:
+        """Keep these tasks from completing a chord again, and return whether it has completed for good."""
+        connection = self._handle.connection()
+        if dry_run:
+            return connection.read(_seal, group_id, ())
+        return connection.write(_seal, group_id, task_ids)
+
     def progress(self, group_id: str) -> Progress | None:
         """Return how many header tasks of an open or failed chord are counted."""
         return self._handle.connection().read(_read_progress, group_id)
@@ -180,6 +187,16 @@ def _read_progress(conn: ClockedConnection, group_id: str) -> Progress | None:
         return None
     is_resumable = _first_mark(conn, row, _RESUMABLE) is not None  # that adds one to the size
     return Progress(row.counted, row.size - is_resumable)
+
+
+def _seal(conn: ClockedConnection, group_id: str, task_ids: Collection[str]) -> bool:
+    row = _find(conn, group_id, clocks(conn))
+    if row is None or not row.is_alive or row.completed_by is None:
+        return False
+
+    if row.completed_by in task_ids:
+        conn.execute("update chord set completed_by=? where key=?", (SEALED, row.key))
+    return True
 
 
 def _register_chords(conn: ClockedConnection, headers: Sequence[ChordHeader]) -> None:

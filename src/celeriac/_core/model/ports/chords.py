@@ -7,7 +7,7 @@ last one receives all results, and starts the body.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import ClassVar
 
 from celeriac._core.model.runs.progress import Progress
@@ -107,6 +107,27 @@ class ChordStore(ABC):
             BackendUnavailable: Some results may have been recorded; retry.
         """
         return [part.task_id for part in parts]
+
+    def seal(self, group_id: str, task_ids: Collection[str], dry_run: bool = False) -> bool:
+        """Keep some tasks from completing a chord a second time. Idempotent.
+
+        `add_result` gives the results again to the task that has completed a chord, because its worker may have died
+        before it sent the body. An operator's retry looks the same, but the body has been sent or has failed by then.
+        If one of these tasks has completed the chord for good, `add_result` therefore returns None for it from now on.
+        A chord that is open, or has failed and can be resumed, does not change.
+
+        Args:
+            group_id: The id of the header group.
+            task_ids: At most 500 tasks, whose outcomes have been committed.
+            dry_run: Change nothing.
+
+        Returns:
+            Whether the chord is known to have completed for good, by any task.
+
+        Raises:
+            BackendUnavailable: The chord may have been sealed; retry.
+        """
+        return False
 
     def progress(self, group_id: str) -> Progress | None:
         """Return how many header tasks of a chord are counted, including failures, and how many it has.

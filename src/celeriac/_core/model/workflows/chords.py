@@ -12,6 +12,8 @@ KEEP_S_DEFAULT = 30 * 24 * 3600.0
 """How long a failure that does not say so is taken to be kept: as long as a dead letter by default."""
 SIZE_UNKNOWN = 2**31 - 1
 """The size of a chord whose header is still being sent. The chord is registered again before its last task is sent."""
+SEALED = "(sealed)"
+"""Stored in place of the id of the task that has completed a chord, after `ChordStore.seal`."""
 UNLOCK_TASK = "celery.chord_unlock"
 
 

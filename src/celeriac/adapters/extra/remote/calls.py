@@ -186,7 +186,7 @@ _PORTS: tuple[tuple[Target, type, str], ...] = (
     ("admin", BrokerAdmin, "depth depth_up_to peek purge dead revive drop pause cancel revoked_at"),
     ("lanes", Lanes, "largest_lanes count_lanes lane pause_lanes resume_lanes paused_lanes"),
     ("backend", Backend, "write read forget"),
-    ("chords", ChordStore, "register_chords add_header_task add_result withdraw_failures"),
+    ("chords", ChordStore, "register_chords add_header_task add_result seal withdraw_failures"),
     ("kv", AtomicKvStore, "get_many set delete_many add_if_absent incr compare_and_set"),
     ("session", SessionCalls, "ping broadcast subscribe receive unsubscribe keys"),
 )

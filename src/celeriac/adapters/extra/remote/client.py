@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, ClassVar, TypeVar, cast
 
@@ -447,6 +447,10 @@ class RemoteChords(RemotePart, ChordStore):
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
         return cast("CompletedHeader | None", self._store.call("add_result", part))
+
+    def seal(self, group_id: str, task_ids: Collection[str], dry_run: bool = False) -> bool:
+        """Keep these tasks from completing a chord again, and return whether it has completed for good."""
+        return bool(self._store.call("seal", group_id, list(task_ids), dry_run))
 
     def withdraw_failures(
         self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
