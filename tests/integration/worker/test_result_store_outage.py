@@ -273,7 +273,7 @@ def test_a_step_starts_its_chord_after_the_outage(deploy, store):
 @proof
 def test_a_task_whose_outcome_waits_runs_again_if_its_worker_stops(deploy, store):
     site = deploy("classic", broker_transport_options={"amqp_relay_s": 0.3})
-    start(site, "-c", "1")
+    start(site, "-c", "1", "--grace", "6")
     result = call(site, "hold", "result").apply_async(ignore_result=False)
     await_runs(site, "result")
     store.black_hole()

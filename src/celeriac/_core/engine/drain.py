@@ -1,5 +1,8 @@
 """Shutdown: take no new messages, hand back unstarted jobs, and let running jobs finish in the grace period.
 
+A finished task runs again if its outcome is not stored, so outcomes that wait for a store get the grace period too. The
+children stay meanwhile, because the store may yet refuse an outcome, and a child then has to fail its task.
+
 After the grace period, running jobs are interrupted and have `UNWIND_WAIT_S` before their children are killed.
 
 An interrupted task that cannot return to the broker needs a failure path, so failure paths may run until `EXIT_WAIT_S`
@@ -73,6 +76,8 @@ def drain(state: EngineState, now: Now, out: EngineOutput) -> None:
     if state.confirming and now_s < state.ends_at + CONFIRM_WAIT_S:
         return
     if any(state.backlogs) or any(_has_sent_jobs(child) for child in state.children.values()):
+        return
+    if not state.is_grace_over and state.awaits_store:
         return
 
     # Any job that is left was never confirmed, and so was never sent to its child. The children can exit.

@@ -279,6 +279,10 @@ class Committer:
         if self._evidence.failures and self._refusals is not None:
             self._refusals.retain(kept)
 
+    def is_undecided(self, settlement: Settlement) -> bool:
+        """Return whether a settlement in `Commit.left` waits after an unknown error, which may be an outage."""
+        return self._evidence.has_failed(settlement)
+
     def are_too_many(self, kept: Sequence[Settlement]) -> bool:
         """Return whether so many of these wait after unknown errors that the node must not run further tasks."""
         return self._evidence.are_too_many(kept)

@@ -138,6 +138,10 @@ class WriteEvidence:
                     return True
         return False
 
+    def has_failed(self, settlement: Settlement) -> bool:
+        """Return whether a settlement has failed with an unknown error."""
+        return _key_of(settlement) in self.failures
+
     def is_refused(self, settlement: Settlement) -> bool:
         """Return whether the store is known to refuse the outcome of this settlement's task."""
         failing = self.failures.get(_key_of(settlement))

@@ -87,6 +87,7 @@ from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.revoked_calls import RevokedCallFinisher
 from celeriac.worker.node.run_reports import RunReporter
 from celeriac.worker.node.skew import on_server_clock
+from celeriac.worker.node.store_wait import StoreWait
 from celeriac.worker.node.threads import LeaseRenewer
 from celeriac.worker.observers.base import NodeObserver, Observers
 from celeriac.worker.stacks import last_tracebacks
@@ -168,6 +169,8 @@ class Node:
         self._records: list[Record] = []
         """The intermediate states, such as STARTED, that children have sent and that are not yet written."""
         self._stops = _StopSignals(context.config.grace_s, context.config.soft_grace_s)
+        self._store_wait: StoreWait | None = None
+        """None until a signal stops the node. A node that stops because of its broker does not wait for it."""
         self._start_failures = _StartFailures()
         self._on_pools_ready = on_pools_ready
         self._is_starting = True
@@ -218,7 +221,8 @@ class Node:
         try:
             self._apply(start(self._state, context.now()))
             drive(self._iterations())
-            self._consumer.commit_last()
+            waited_s = 0.0 if self._store_wait is None else self._store_wait.waited_s(self._clock.monotonic())
+            self._consumer.commit_last(waited_s)
         finally:
             context.is_running = False
             # A thread that has asked for a snapshot still waits for it.
@@ -316,6 +320,8 @@ class Node:
         if self._state.wake_at is not None and self._state.wake_at <= now:
             events += self._poll_started(events)
             events.append(ev.Tick())
+        if self._store_wait is not None:
+            self._update_store_wait(self._store_wait, events)
 
         if self._consumer.too_new is not None:
             events += self._stop(str(self._consumer.too_new), "misconfigured")
@@ -354,6 +360,8 @@ class Node:
         refusals = self._services.refusals
         events: list[ev.Event] = [*refusals.events]
         refusals.events.clear()
+        if self._store_wait is not None:
+            self._update_store_wait(self._store_wait, events)
 
         for result in results:
             if isinstance(result, Arrived):
@@ -368,6 +376,14 @@ class Node:
                     self._claimed_deliveries.pop(receipt, None)
                 events.append(result)
         return events
+
+    def _update_store_wait(self, store_wait: StoreWait, events: list[ev.Event]) -> None:
+        """Tell the engine whether outcomes wait for a store. No wait helps if a newer release has upgraded that."""
+        outcome_count = len([*_outcomes_in(events)])
+        if self._consumer.too_new is None:
+            outcome_count += self._consumer.count_awaiting_store()
+        if store_wait.update(outcome_count, self._clock.monotonic()):
+            events.append(ev.Tick())
 
     def _answer_control_requests(self) -> None:
         if self._services.control is not None:
@@ -617,6 +633,7 @@ class Node:
                 events.append(_death_of(child_exit))
                 events += self._start_failures.on_died(self._state, child_exit.child, child_exit.status)
             else:
+                self._store_wait = self._store_wait or StoreWait(self._state)
                 events.append(self._announce_stop(item.name, self._stops.on_signal(item)))
 
     def _arrived(self, deliveries: Sequence[Delivery], refill_s: float) -> ev.Delivered:
