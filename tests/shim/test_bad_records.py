@@ -18,6 +18,7 @@ import sqlalchemy as sa
 from celeriac import Celeriac
 from celeriac_conformance.proxy import FaultyProxy
 from shim.conftest import PROJECTS, PYTHON, Project
+from support.processes import run_python
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
@@ -140,14 +141,19 @@ class Deployment:
         for task_id in ids:
             self.client.send_task("work", task_id=task_id)
 
+    def command(self, *words: str):
+        project = self.project
+        arguments = ["-m", "celeriac", "-A", "jobs", *words]
+        return run_python(arguments, cwd=self.folder, env=project.environment, python=project.python)
+
     def runs(self) -> Counter[str]:
         return Counter((self.folder / "runs").read_text().split())
 
     def await_log(self, text: str) -> None:
         eventually(lambda: text in self.worker.output(), WAIT_S)
 
-    def await_end(self, ids: list[str], dead: int) -> None:
-        """Wait until all messages are settled. These tasks must have succeeded, and nothing may have run twice."""
+    def await_end(self, ids: list[str], dead: int, twice: str = "") -> None:
+        """Wait until all messages are settled. These tasks must have succeeded, and only `twice` may have run twice."""
 
         def depth():
             return self.client._celeriac.producer.broker().admin.depth(["celery"])[0]
@@ -155,7 +161,8 @@ class Deployment:
         eventually(lambda: (now := depth()).ready + now.claimed == 0, WAIT_S)
         assert depth().dead == dead, self.worker.output()
         assert self.project.run("python", "jobs.py", *ids).split() == ["SUCCESS"] * len(ids)
-        assert set(self.runs().values()) == {1}
+        assert self.runs()
+        assert all(count == 1 + (task_id == twice) for task_id, count in self.runs().items())
         assert self.worker.node == self.node
 
     def stored_ids(self) -> set[str]:
@@ -305,9 +312,76 @@ def test_a_missing_migration_is_waited_out(site):
 
 
 @on_stores("django-db")
-def test_a_chord_fails_with_the_error_of_a_member_whose_record_is_bad(site):
+def test_a_chord_fails_with_the_error_of_a_member_but_goes_on_once_with_the_value_of_a_refused_row(site):
     assert "header" in site.project.run("python", "fan_out.py", "give_up", "good-but-unreadable")
     site.fail("bad")
-    assert "not today" in site.project.run("python", "fan_out.py", "end_last", "bad")
-    assert site.worker.node == site.node
-    assert site.runs()["bad"] == 1
+    assert site.project.run("python", "fan_out.py", "end_last", "bad").strip() == "None"
+    assert (site.runs()["bad"], site.runs()["good-after-bad"]) == (1, 1)
+
+    site.fail("")
+    assert "its body will not run again" in site.command("retry", "bad", "--yes").stderr
+    site.await_end(["bad", "good-after-bad"], dead=0, twice="bad")
+
+
+@on_stores("django-db", proof=("django-db-native",))
+def test_a_refused_row_does_not_keep_other_tasks_from_being_revoked(site):
+    ids = {way: [f"{way}-{number:02}" for number in range(30)] for way in ("call", "command")}
+    for task_id in (*ids["call"], *ids["command"]):
+        site.client.send_task("work", task_id=task_id, queue="unserved")
+
+    site.fail("call-03")
+    program = f"""if True:
+        from jobs import app
+        from celeriac.exceptions import BackendRejected
+        try:
+            app.control.revoke({ids["call"]})
+        except BackendRejected as error:
+            print(list(error.refused_ids), error)
+    """
+    printed = site.project.run("python", "-c", program)
+    assert printed.startswith("['call-03']")
+    assert "the result store has refused the state REVOKED for call-03: django-db: Whim: not today" in printed
+
+    site.fail("command-03")
+    done = site.command("cancel", *ids["command"])
+    assert (done.returncode, done.stdout.strip()) == (1, "Cancelled 29 tasks.")
+    assert "command-03: it was cancelled and will not start, but the result store has refused" in done.stderr
+    assert "not seen" not in done.stderr
+    assert site.stored_ids() == {*ids["call"], *ids["command"]} - {"call-03", "command-03"}
+
+
+@on_stores("django-db", proof=("postgres-apart", "redis"))
+def test_a_stopping_worker_waits_for_a_store_that_fails_for_all_ids(site):
+    site.fail("*")
+    site.send("held-0")
+    eventually(site.runs)
+    site.worker.process.terminate()
+    site.await_log("The outcomes of 1 finished tasks are not stored yet")
+    time.sleep(4.0)  # longer than the last commit of a shutdown
+    site.fail("")
+
+    assert site.worker.process.wait(WAIT_S) == 0
+    assert site.project.run("python", "jobs.py", "held-0").split() == ["SUCCESS"]
+
+
+@on_stores(proof=("django-db",))
+def test_a_second_signal_ends_the_wait_for_the_store_and_the_worker_says_what_it_gives_up(site):
+    site.fail("*")
+    site.send("held-0")
+    eventually(site.runs)
+    site.worker.process.terminate()
+    site.await_log("the shutdown waits without a limit")
+
+    assert site.worker.stop() == 0
+    assert "Task work[held-0]: the outcome of this run is dropped" in site.worker.output()
+    assert "Gave up storing the outcomes of 1 finished tasks" in site.worker.output()
+
+
+@on_stores(proof=("django-db",))
+def test_a_stopping_worker_still_fails_the_task_of_a_refused_row(site):
+    site.fail("bad")
+    site.send("bad")
+    eventually(site.runs)
+
+    assert site.worker.stop(within_s=WAIT_S) == 0
+    assert site.client._celeriac.producer.broker().admin.depth(["celery"])[0].dead == 1

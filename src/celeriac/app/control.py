@@ -226,6 +226,7 @@ class Control:
             ValueError: `signal` is not a signal.
             BrokerUnavailable: The broker cannot be reached.
             BackendUnavailable: The result backend cannot be reached.
+            BackendRejected: All tasks are revoked, but the result backend has refused the state of some, which it names.
             NotImplementedError: The broker does not support revocation.
         """
         send = _Broadcaster(self, destination, options)

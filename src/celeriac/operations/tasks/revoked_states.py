@@ -3,46 +3,83 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import islice
+from typing import NamedTuple
 
 from celeriac._client.control import ask_for_unacked_ids
 from celeriac._client.protocols import AppLike
 from celeriac._client.results import ResultConsumer
 from celeriac._core.control.revocation import can_revoke_waiting, unclaimed_unfinished_ids
-from celeriac._core.model.errors import CeleriacError, TaskRevokedError
+from celeriac._core.model.errors import BackendRejected, BackendUnavailable, CeleriacError, TaskRevokedError
 from celeriac._core.model.ports import Backend, Broker
 from celeriac._core.model.states import READY_STATES, REVOKED
+from celeriac._core.model.stores.partial_writes import write_accepted
 from celeriac._core.wire.records import encode_failure
 from celeriac._features.durable.journals.index import unfinished_ancestors
 from celeriac._features.durable.journals.store import journals_of
 from celeriac.result.backend import make_record_head
 
+_NAMED_IDS_MAX = 10
 _REPLY_WAIT_S = 0.25
 """It is short because a web request may be revoking, and a broker counts a killed worker as listening for a while."""
 
 
-def write_revoked(app: AppLike, broker: Broker, results: ResultConsumer, ids: Sequence[str]) -> Sequence[str]:
-    """Store REVOKED for those revoked calls that are neither busy nor finished, and return their ids.
+class RevokedStates(NamedTuple):
+    """What `write_revoked` has done."""
 
-    The caller leaves out the durable tasks that have begun. Raises the errors of the broker and of the result store.
+    idle_ids: Sequence[str] = ()
+    """The calls for which it has tried to store REVOKED."""
+    errors: Mapping[str, str] = {}
+    """The error for each of these whose state the result store has refused."""
+
+    def raise_if_refused(self) -> None:
+        """Raise BackendRejected, with `refused_ids`, if there are `errors`."""
+        if not self.errors:
+            return
+
+        named = ", ".join(islice(self.errors, _NAMED_IDS_MAX))
+        if len(self.errors) > _NAMED_IDS_MAX:
+            named += f" and {len(self.errors) - _NAMED_IDS_MAX:,} more"
+        error = BackendRejected(
+            f"All tasks are revoked and will not start, but the result store has refused the state REVOKED for {named}: "
+            f"{next(iter(self.errors.values()))}. Revoke these again once it accepts their rows."
+        )
+        error.has_advice = True
+        error.refused_ids = self.errors
+        raise error
+
+
+def write_revoked(app: AppLike, broker: Broker, results: ResultConsumer, ids: Sequence[str]) -> RevokedStates:
+    """Store REVOKED for those revoked calls that are neither busy nor finished, as far as the result store accepts it.
+
+    The caller leaves out the durable tasks that have begun. Raises an outage of the broker or of the result store.
     """
     backend = _shared_backend(results)
     if backend is None or broker.admin is None:
-        return ()
+        return RevokedStates()
 
     idle_ids = unclaimed_unfinished_ids(broker.admin, backend, ids, partial(_busy_ids, app, broker))
-    if idle_ids:
-        error = TaskRevokedError("revoked")
-        now = time.time()
-        heads = (make_record_head(app, task_id, None) for task_id in idle_ids)
-        backend.write([encode_failure(head, error, None, now, REVOKED) for head in heads])
-    return idle_ids
+    if not idle_ids:
+        return RevokedStates()
+
+    error = TaskRevokedError("revoked")
+    now = time.time()
+    heads = (make_record_head(app, task_id, None) for task_id in idle_ids)
+    records = [encode_failure(head, error, None, now, REVOKED) for head in heads]
+    try:
+        return RevokedStates(idle_ids, write_accepted(backend, records))
+    except BackendUnavailable as outage:
+        if backend.facts.store_id == broker.facts.store_id:
+            raise
+        # The class of the error may be a broker's too, and would then blame the wrong server.
+        raise BackendUnavailable(f"the tasks are revoked, but the result store has failed: {outage}") from outage
 
 
 def finish_revoked(app: AppLike, ids: Sequence[str]) -> list[str]:
-    """Repeat `write_revoked` for calls that were revoked earlier, and return those that are still busy."""
+    """Repeat `write_revoked` for calls that were revoked earlier, and return those that are still busy or refused."""
     broker = app._celeriac.producer.broker()
     results = app._celeriac.result_consumer
     backend = _shared_backend(results)
@@ -61,8 +98,10 @@ def finish_revoked(app: AppLike, ids: Sequence[str]) -> list[str]:
             unfinished_ids.discard(stored.task_id)
     unfinished_ids -= unreadable_ids
 
-    written_ids = write_revoked(app, broker, results, sorted(unfinished_ids)) if unfinished_ids else ()
-    return sorted(unfinished_ids.difference(written_ids))
+    if not unfinished_ids:
+        return []
+    written = write_revoked(app, broker, results, sorted(unfinished_ids))
+    return sorted(unfinished_ids.difference(written.idle_ids).union(written.errors))
 
 
 def _shared_backend(results: ResultConsumer) -> Backend | None:

@@ -42,6 +42,7 @@ from celeriac._core.model.ports import Backend, Broker, BrokerAdmin
 from celeriac._core.model.runs.inspection import decode_log
 from celeriac._core.model.runs.run import Runnable
 from celeriac._core.model.stores.entities import Exchange, Queue
+from celeriac._core.model.stores.partial_writes import write_accepted
 from celeriac._core.pools.inspection import InspectedChild
 from celeriac._core.runtime.recent import RecentSet
 from celeriac._core.system.processes import resource_usage
@@ -668,9 +669,9 @@ class CommandHandlers:
         claimed_ids = revocable_ids(*(claimed.delivery.message for claimed in (*snapshot.running, *snapshot.waiting)))
         busy_ids = {*claimed_ids, *begun}
         wall = time.time()
-        backend.write(
-            [
-                final_record(REVOKED_FINAL, Head(task_id, ""), "", self._config.results, wall)
-                for task_id in unclaimed_unfinished_ids(admin, backend, ids, lambda _: busy_ids)
-            ]
-        )
+        records = [
+            final_record(REVOKED_FINAL, Head(task_id, ""), "", self._config.results, wall)
+            for task_id in unclaimed_unfinished_ids(admin, backend, ids, lambda _: busy_ids)
+        ]
+        for task_id, error in write_accepted(backend, records).items():
+            log_server_error("revoked_not_written", f"the result store has refused REVOKED for {task_id}: {error}")

@@ -52,7 +52,7 @@ def work(self):
 def end_last(self):
     from django_celery_results.models import ChordCounter
 
-    while ChordCounter.objects.get(group_id=self.request.group).count > 1:
+    while ChordCounter.objects.filter(group_id=self.request.group, count__gt=1).exists():
         time.sleep(0.05)
     note_run(self)
 
