@@ -24,6 +24,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from celeriac._core.model.errors import BackendRejected
 from celeriac._core.model.ids import created_at
 from celeriac.operations.bulk import (
     PAGE_SIZE,
@@ -41,6 +42,7 @@ from celeriac.operations.tasks.details import TaskOperations
 from celeriac.operations.tasks.listing import TaskFilter, TaskList
 from celeriac.operations.waiting.selection import UNREADABLE
 
+_STATE_REFUSED = "it was cancelled and will not start, but the result store has refused its state REVOKED: {}"
 _NOT_TERMINATED = "it was cancelled, but no worker has confirmed that it terminated it"
 
 
@@ -123,5 +125,10 @@ def revoke_page(
     if terminate and not dry_run:
         skipped |= dict.fromkeys(tasks.terminate(revoked_ids), _NOT_TERMINATED)
     elif not dry_run:
-        tasks.revoke(revoked_ids)
+        try:
+            tasks.revoke(revoked_ids)
+        except BackendRejected as error:
+            if error.refused_ids is None:
+                raise
+            skipped |= {task_id: _STATE_REFUSED.format(text) for task_id, text in error.refused_ids.items()}
     return replace(report, count=len(ids) - len(skipped), skipped=skipped)

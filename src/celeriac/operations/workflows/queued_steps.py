@@ -1,18 +1,21 @@
-"""Finding the messages of some canvases in the queues.
+"""Finding the messages of some canvases, or of many tasks, in the queues.
 
-A broker cannot look messages up by workflow, so every queue is read to its end. That is too slow for a page, and is
+A broker cannot look messages up by workflow or by id, so every queue is read to its end. That is too slow for a page, and is
 done only before an action that must not miss a step.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from itertools import islice
 
 from celeriac._core.model.message import CountLimits, Message
 from celeriac._core.model.workflows.derived_ids import block_of
 from celeriac.operations.bulk import PAGE_SIZE
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import LISTED_MAX, canvas_position_of
+
+_SCANNED_MAX = 100_000
 
 
 def queued_steps(connections: Connections, canvas_ids: Collection[str]) -> Iterator[Message]:
@@ -26,6 +29,19 @@ def queued_steps(connections: Connections, canvas_ids: Collection[str]) -> Itera
         position = canvas_position_of(connections.app, message)
         if position is not None and block_of(position.end_id or message.id) in blocks:
             yield message
+
+
+def queued_ids(connections: Connections, ids: Collection[str]) -> set[str]:
+    """Return those of some ids that have a message among the first 100,000, if the broker can be searched."""
+    if connections.broker().backlog is None:
+        return set()
+
+    missing_ids = set(ids)
+    for message in islice(_all_messages(connections), _SCANNED_MAX):
+        missing_ids.discard(message.id)
+        if not missing_ids:
+            break
+    return set(ids) - missing_ids
 
 
 def _all_messages(connections: Connections) -> Iterator[Message]:
