@@ -31,6 +31,7 @@ NOT_FOREIGN = {
     "app/": "_before_annotations _default_send_task _entered _has_preload_option _max_retries _pushed _tasks",
     "beat/": "_connection _do_sync",
     "canvas/": "_added",
+    "celery/backends/_adapter.py": "_get_task_meta_for",
     "cli/": "_is_forbidden _restore _share_adapters",
     "_features/": "_is_store_down _lost _not_compared",
     "contrib/tryton.py": "_request",

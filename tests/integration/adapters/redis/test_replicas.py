@@ -597,7 +597,7 @@ def test_a_task_keeps_its_output_and_its_hold_while_the_replica_is_absent(pair, 
 
 
 @pytest.mark.never_rerun
-def test_a_worker_does_not_spend_its_grace_period_on_an_absent_replica(pair, tmp_path):
+def test_an_absent_replica_keeps_no_finished_task_running_until_the_end_of_the_grace_period(pair, tmp_path):
     with site_at(tmp_path, pair.master.url(publish_replicas=1), worker_lease_s=4 * SCALE) as site:
         worker = site.start_worker("-c", "2")
         member = site.app.signature("replica_jobs.part", ("member",))
