@@ -16,6 +16,7 @@ class SampleTask:
     """A registered task around one function; remembers which hooks were called."""
 
     batch_buffer = None
+    follows_celery = False
     throws = ()
     retried_errors = ()
     preload_function = None
