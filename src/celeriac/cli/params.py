@@ -18,6 +18,7 @@ import click
 from celeriac._core.model.errors import ImproperlyConfigured, InvalidArgument
 from celeriac._core.model.message import PRIORITY_MAX
 from celeriac._core.rules.durations import seconds_of, since_at
+from celeriac._core.rules.typed_names import trimmed
 from celeriac._settings.pools import parse_pool_names
 from celeriac._settings.validate import is_auto
 from celeriac.cli.command import DID_YOU_MEAN_CUTOFF
@@ -189,6 +190,19 @@ def _example_datetime() -> str:
     return (datetime.now(timezone.utc) + timedelta(hours=1)).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
+class NameType(_ParamType):
+    """A name or a key that a command may store. With a space at its end, it would be a second one that looks the same."""
+
+    name = "text"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        """Return the name without spaces at its ends."""
+        try:
+            return str(trimmed("name", value))
+        except InvalidArgument as error:
+            self.fail(error.message, param, ctx)
+
+
 class NameListType(_ParamType):
     """A comma-separated list of names."""
 
@@ -263,6 +277,7 @@ DATETIME = DateTimeType()
 SECONDS_OR_DATETIME = SecondsOrDateTimeType()
 DURATION = DurationType()
 SINCE = SinceType()
+NAME = NameType()
 NAMES = NameListType()
 LEVEL = LogLevelType()
 PRIORITY = PriorityType()

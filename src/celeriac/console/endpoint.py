@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal, get_type_hints
 from msgspec import NODEFAULT, Meta, Struct, defstruct
 from msgspec.structs import asdict
 
-from celeriac.console.typed import trimmed
+from celeriac._core.rules.typed_names import trimmed
 
 Name = Annotated[str, Meta(min_length=1, max_length=1000, pattern=r"^[^\x00]*$")]
 Time = Annotated[float, Meta(ge=0, le=1e12)]

@@ -48,16 +48,3 @@ def _without_repeated_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         if count > 1:
             raise _Unfaithful(f"it has the key {key[:100]!r} {count} times")
     return dict(pairs)
-
-
-def trimmed(field: str, value: Any) -> Any:
-    """Return a name, or a list of names, without spaces at the ends. Raises InvalidArgument if nothing is left."""
-    if isinstance(value, list):
-        return [trimmed(field, each) for each in value]
-    if not isinstance(value, str):
-        return value
-
-    # A blank name must not count as a missing one, which often stands for everything.
-    if value.isspace():
-        raise InvalidArgument(field, "it has only spaces; type a value")
-    return value.strip()

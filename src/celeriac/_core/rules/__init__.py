@@ -12,6 +12,7 @@ validated. The other subjects are:
 - `unfit.py` tells a call that does not fit its task's signature from a TypeError in the task's own code.
 - `argument_names.py` decides whether the positional arguments of a task can be named by its parameters.
 - `censor.py` masks the secrets in settings and task attributes that are shown.
+- `typed_names.py` trims the names that an operator types.
 - `workflow/` builds workflows, and decides which steps follow an outcome.
 - `schedule/` computes when periodic tasks are due.
 """

@@ -50,10 +50,10 @@ class _SendOptions(Struct, frozen=True):
 
 
 @click.command(cls=OverridableCommand, epilog=_EPILOG)
-@click.argument("name")
+@click.argument("name", type=cli_params.NAME)
 @click.option("-a", "--args", type=cli_params.JSON_LIST, metavar="JSON", help="Positional arguments: '[2, 3]'")
 @click.option("-k", "--kwargs", type=cli_params.JSON_OBJECT, metavar="JSON", help="Keyword arguments: '{\"x\": 2}'")
-@click.option("--queue", metavar="NAME", help="Queue to send the task to.")
+@click.option("--queue", type=cli_params.NAME, metavar="NAME", help="Queue to send the task to.")
 @click.option("--exchange", metavar="NAME", help="Exchange to publish to; use with --routing-key.")
 @click.option("--routing-key", metavar="KEY", help="Routing key for the exchange.")
 @click.option("--countdown", type=float, metavar="SECONDS", help="Delay the task by this many seconds.")

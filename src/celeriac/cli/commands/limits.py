@@ -17,6 +17,7 @@ from msgspec import to_builtins
 from celeriac.cli.command import CliCommand, CliGroup, json_option, pass_json_on
 from celeriac.cli.invocation import Invocation, import_app, load_tasks, notice, using_app
 from celeriac.cli.output import as_data
+from celeriac.cli.params import NAME
 from celeriac.operations.waiting.limits import LimitOperations, LimitStatus, LimitUse, describe_return_of_calls
 
 _EPILOG = """
@@ -36,6 +37,7 @@ _NAMED_VALUE = re.compile(r"([\w.]+)=[^=]")
 _key_option = click.option(
     "--key",
     "values",
+    type=NAME,
     multiple=True,
     metavar="KEY",
     help="Only this key, such as tenant=acme or acme. Repeat it for further parameters.",

@@ -10,7 +10,7 @@ from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.invocation import Invocation, load_tasks, notice, using_app
 from celeriac.cli.output import as_data
-from celeriac.cli.params import JsonType
+from celeriac.cli.params import NAME, JsonType
 
 _EPILOG = """
 \b
@@ -26,7 +26,7 @@ Exit code: 0 the task has the event; 1 it is unknown or over, or an event with t
 
 @click.command(cls=CliCommand, epilog=_EPILOG)
 @click.argument("task_id", metavar="ID")
-@click.argument("name")
+@click.argument("name", type=NAME)
 @click.argument("value", metavar="[JSON]", required=False, type=JsonType(object, '\'"yes"\' or \'{"by": "ann"}\''))
 @click.option("--key", metavar="KEY", help="Do not send the event if one with this name and key was sent before.")
 @click.option("--force", is_flag=True, help="Also send a value that does not fit the type that the task waits for.")

@@ -328,7 +328,7 @@ def _waiting_selection(ids: Sequence[str], wanted: WaitingFilter, *, everything:
 
 
 @queues.command(cls=CliCommand)
-@click.option("--to", required=True, metavar="QUEUE", help="The queue to move them to.")
+@click.option("--to", type=cli_params.NAME, required=True, metavar="QUEUE", help="The queue to move them to.")
 @_waiting_action
 @click.pass_obj
 def move(
@@ -415,10 +415,15 @@ def run_now(
 
 
 _pause_options = stacked(
-    click.argument("names", nargs=-1, metavar="[QUEUE]..."),
+    click.argument("names", nargs=-1, type=cli_params.NAME, metavar="[QUEUE]..."),
     _KEY,
     click.option(
-        "--task", "tasks", multiple=True, metavar="NAME", help="Only this task, in all queues. May be repeated."
+        "--task",
+        "tasks",
+        type=cli_params.NAME,
+        multiple=True,
+        metavar="NAME",
+        help="Only this task, in all queues. May be repeated.",
     ),
     json_option,
 )

@@ -90,7 +90,7 @@ _entry_options = stacked(
     click.option("--overlap", type=click.Choice(["allow", "skip"]), help="Whether a run may start before the last has finished."),
     click.option("--jitter", "jitter_s", type=cli_params.DURATION, metavar="DURATION", help="Delay each run by up to this."),
     click.option("--expires", type=cli_params.DURATION, metavar="DURATION", help="Discard a run that has not started by then."),
-    click.option("--queue", metavar="NAME", help="Send to this queue."),
+    click.option("--queue", type=cli_params.NAME, metavar="NAME", help="Send to this queue."),
     click.option("--priority", type=int, metavar="N", help="Send with this priority."),
     click.option("--options", type=cli_params.JSON_OBJECT, metavar="JSON", help="All options of apply_async."),
     pass_group("described", _EntryOptions),
@@ -168,7 +168,7 @@ def list_entries(invocation: Invocation, /, wants_json: bool) -> None:
 
 @schedule.command(cls=CliCommand)
 @click.argument("name")
-@click.argument("task")
+@click.argument("task", type=cli_params.NAME)
 @_entry_options
 @click.option("--replace", is_flag=True, help="Replace a stored entry of that name. A paused one stays paused.")
 @click.pass_obj
@@ -183,7 +183,7 @@ def add(invocation: Invocation, /, name: str, task: str, described: _EntryOption
 
 @schedule.command(cls=CliCommand)
 @click.argument("name")
-@click.option("--task", metavar="NAME", help="Run this task instead.")
+@click.option("--task", type=cli_params.NAME, metavar="NAME", help="Run this task instead.")
 @_entry_options
 @click.pass_obj
 def edit(invocation: Invocation, /, name: str, task: str | None, described: _EntryOptions) -> None:
