@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec
@@ -14,6 +14,7 @@ from msgspec.structs import asdict
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.marks.internal_tasks import INTERNAL_TASKS, served_by
 from celeriac._core.model.message import CountLimits, Depth, Message
+from celeriac._core.model.ports.backlog import ScannedMessage, ScanPage
 
 T = TypeVar("T")
 
@@ -31,6 +32,8 @@ class _CheckedPosition(NamedTuple):
     key: Index
 
 
+REQUEST_BYTES_MAX = 2_000_000
+"""A request that reads many messages ends with the one that reaches this many bytes."""
 LOOK_BYTES_MAX = 4_000_000
 """`Backlog.next_tasks` stops reading a part of a queue after this many bytes, in a store that has to read whole messages."""
 _QUEUES_READ_FULLY = 4
@@ -52,6 +55,25 @@ def decode_cursor(cursor: str, kind: type[T]) -> T:
 def decode_position(cursor: str) -> Position:
     """Return the position in a cursor. Raises InvalidArgument."""
     return decode_cursor(cursor, _CheckedPosition)
+
+
+class PagePart(NamedTuple):
+    """What one request has done of a page."""
+
+    page: ScanPage
+    left: int
+    """How many messages it has left unexamined because it reached `REQUEST_BYTES_MAX`."""
+
+
+def change_in_parts(change_part: Callable[[str | None, int], PagePart], cursor: str | None, limit: int) -> ScanPage:
+    """Call `change_part` with a cursor and a limit until `limit` messages have been examined, or the queue ends."""
+    changed: list[ScannedMessage] = []
+    while True:
+        page, limit = change_part(cursor, limit)
+        changed += page.messages
+        cursor = page.cursor
+        if cursor is None or limit <= 0:
+            return ScanPage(changed, cursor)
 
 
 def make_depth(queue: str, counts: Counter[str], limits: CountLimits | None) -> Depth:

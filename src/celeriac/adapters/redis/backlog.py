@@ -16,6 +16,7 @@ import re
 import secrets
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from functools import partial
 from hashlib import sha1
 from itertools import compress, filterfalse
 from typing import Any, NamedTuple, cast
@@ -37,7 +38,10 @@ from celeriac._core.model.ports.backlog import (
 from celeriac._core.wire.envelope import decode_envelope, encode_envelope, with_counters
 from celeriac.adapters.base.backlog import (
     LOOK_BYTES_MAX,
+    REQUEST_BYTES_MAX,
     Index,
+    PagePart,
+    change_in_parts,
     decode_cursor,
     encode_cursor,
     limit_per_queue,
@@ -50,6 +54,7 @@ from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.keys import HIGH_LEVEL, RedisKeys, sent_at_of
 from celeriac.adapters.redis.lanes import RedisLanes, Stored, has_entry, with_entry
 from celeriac.adapters.redis.placeholders import is_placeholder
+from celeriac.adapters.redis.ranges import is_cut_short, read_list
 
 DEEP_FROM = 20_000
 """The distance from both ends of a list at which removals become slow."""
@@ -125,12 +130,25 @@ class RedisBacklog(Backlog):
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
     ) -> ScanPage:
         """Change the next messages after `cursor`."""
+        return change_in_parts(partial(self._change_part, queue, state, change), cursor, limit)
+
+    def _change_part(
+        self, queue: str, state: WaitingState | None, change: Change, cursor: str | None, limit: int
+    ) -> PagePart:
         in_lanes = self._read_lanes(queue, state, cursor, limit)
         if in_lanes is not None:
             entries, after = in_lanes
-            return ScanPage(self._apply(queue, None, 0, _choose(entries, state, change), change), after)
+            page = ScanPage(self._apply(queue, None, 0, _choose(entries, state, change), change), after)
+        else:
+            start, entries, after = self._read(queue, state, cursor, limit)
+            page = self._change_entries(queue, state, change, (start, entries, after))
+        return PagePart(page, _left_of(limit, entries))
 
-        start, entries, after = self._read(queue, state, cursor, limit)
+    def _change_entries(
+        self, queue: str, state: WaitingState | None, change: Change, read: tuple[_Cursor, list[_Found], str | None]
+    ) -> ScanPage:
+        """Change the entries that `_read` has returned."""
+        start, entries, after = read
         chosen = _choose(entries, state, change)
         if not start.part:
             return ScanPage(self._apply(queue, start, len(entries), chosen, change), after)
@@ -212,11 +230,18 @@ class RedisBacklog(Backlog):
             yield _Cursor(0, float(score), max(0, int(digits, 16) - 1))
 
     def _search(self, key: str, kind: str, indexes: range, text: bytes) -> Iterator[Any]:
-        """Yield the matches of ``find_text.lua``. Each chunk is a request, so that the server serves others in between."""
+        """Yield the matches of ``find_text.lua``. Each chunk has its own requests, so that others are served in between."""
         for first in indexes[::_TEXT_CHUNK]:
-            match = self._shared.eval(script("find_text"), [key], [kind, first, first + _TEXT_CHUNK - 1, text])
-            if match is not None:
-                yield match
+            position = first
+            end = first + _TEXT_CHUNK
+            while position < min(end, indexes.stop):
+                arguments: list[Argument] = [kind, position, end - position, REQUEST_BYTES_MAX, text]
+                read_count, match = self._shared.eval(script("find_text"), [key], arguments)
+                if match is not None:
+                    yield match
+                if match is not None or not read_count:
+                    break
+                position += read_count
 
     def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
         """Return the queues that have lanes."""
@@ -271,9 +296,9 @@ class RedisBacklog(Backlog):
         for key, first in zip(lists, firsts, strict=True):
             views = [_view(first, queue, None, now, "")] if first else []
             if views and (views[0].state == "delayed" or is_placeholder(first)):  # no worker has put it aside yet
-                raws = filterfalse(is_placeholder, self._shared.call("LRANGE", key, -_SLACK, -1))
+                raws = filterfalse(is_placeholder, read_list(self._shared, key, 0, _SLACK))
                 views = [_view(raw, queue, None, now, "") for raw in raws]
-            found += [view for view in views if view.state == "ready"][-1:]
+            found += [view for view in views if view.state == "ready"][:1]
 
         if has_lanes:
             stored = [each for level in self._keys.lane_levels for each in self._lanes.in_turn(queue, level, 1)]
@@ -350,11 +375,12 @@ class RedisBacklog(Backlog):
         entries: list[_Found] = []
         is_last = True
         if not start.part:
-            arguments: list[Argument] = [repr(start.position), f"{start.last:x}", limit]
+            arguments: list[Argument] = [limit, REQUEST_BYTES_MAX, repr(start.position), f"{start.last:x}"]
             entries = _due_entries(
                 queue, self._shared.eval(script("read_due"), [self._keys.due(queue)], arguments), now
             )
-            is_last = len(entries) < limit or (state == "ready" and entries[-1].view.state == "delayed")
+            has_ended = len(entries) < limit and not is_cut_short(each.stored for each in entries)
+            is_last = has_ended or (state == "ready" and entries[-1].view.state == "delayed")
         elif start.part <= levels:
             start, raws, is_last = self._read_list(self._list(queue, start), start, limit)
             entries = self._list_entries(queue, start, raws, now)
@@ -367,28 +393,38 @@ class RedisBacklog(Backlog):
         """Return the present position of `start`, the messages after it, and whether they are the last.
 
         Positions count from the front, where workers take messages, so the last message read may have moved forward. Its
-        checksum is the *anchor*. The window from `near` to `far` starts around the old position, and moves towards the
-        front until it contains the anchor. Without an anchor, reading starts at the old position.
+        checksum is the *anchor*. If the anchor is not found up to the front, workers have got past it, and reading starts
+        there. Without an anchor, reading starts at the old position.
         """
         position = int(min(max(start.position, 0), 2**40))
-        anchor = 0 if start.to_rotate else start.last
-        near, far = (max(0, position - _SLACK), position + limit + _SLACK) if anchor else (position, position + limit)
+        # One more than `limit` is read, which shows whether the list goes on.
+        if start.to_rotate or not start.last:
+            raws = read_list(self._shared, key, position, limit + 1)
+        elif found := self._read_after(key, position, start.last, limit + 1):
+            position, raws = found
+        else:
+            start = start._replace(last=0)
+            position = 0
+            raws = read_list(self._shared, key, position, limit + 1)
 
-        while True:
-            raws: list[bytes] = self._shared.call("LRANGE", key, -far, -near - 1)[::-1]
-            # The nearest to the old position, because another program may have pushed equal messages.
-            found = sorted(range(len(raws)), key=lambda index: abs(near + index + 1 - position)) if anchor else ()
-            skip = next((index + 1 for index in found if _checksum(raws[index]) == anchor), 0)
+        is_last = len(raws) <= limit and not is_cut_short(raws)
+        return start._replace(position=position), raws[:limit], is_last
 
-            if skip or not anchor or not near:  # if it is not found up to the front, workers have got past it
-                is_last = len(raws) < far - near and len(raws) <= skip + limit
-                start = start._replace(position=near + skip, last=start.last if skip or start.to_rotate else 0)
-                return start, raws[skip : skip + limit], is_last
+    def _read_after(self, key: str, position: int, anchor: int, count: int) -> tuple[int, list[bytes]] | None:
+        """Return the present position after the anchor and up to `count` messages from there, or None if it is gone.
 
-            if not raws:
-                near = min(near, self._shared.call("LLEN", key))
-            far = near + limit
-            near = max(0, near - _SEARCH_CHUNK)
+        The search goes towards the front, as the messages do, so that the anchor cannot pass it between two requests.
+        The second search begins further back, for the case that messages were put back at the front.
+        """
+        digits = f"{anchor - 1:012x}"
+        for before, end in ((position, max(0, position - _SLACK)), (position + _SLACK, 0)):
+            left = before
+            while left > end:
+                arguments: list[Argument] = [left, min(left - end, _SEARCH_CHUNK), digits, count, REQUEST_BYTES_MAX]
+                left, raws = self._shared.eval(script("read_list_after"), [key], arguments)
+                if raws is not None:
+                    return left, raws
+        return None
 
     def _list_entries(self, queue: str, start: _Cursor, raws: Sequence[bytes], now: float) -> list[_Found]:
         level = self._keys.levels[start.part - 1]
@@ -419,9 +455,15 @@ class RedisBacklog(Backlog):
         else:
             position = int(start.position)
             source = self._list(queue, start)
-            bounds = (max(0, position - _SEARCH_CHUNK), position + count + _SLACK)
+            bounds = (position, position + count)
 
-        arguments: list[Argument] = [*bounds, int(change.makes_ready), queue, int(change.moves_to_list)]
+        arguments: list[Argument] = [
+            *bounds,
+            int(change.makes_ready),
+            queue,
+            int(change.moves_to_list),
+            REQUEST_BYTES_MAX,
+        ]
         for entry, new in chosen:
             if new == "delete":
                 arguments += (entry.stored, "", "", "", 0)
@@ -452,6 +494,13 @@ class RedisBacklog(Backlog):
         if left > 0 and not (count == end and has_all):
             return encode_cursor(*start._replace(to_rotate=left, last=start.last or (_checksum(first) if first else 0)))
         return self._next_part(queue, start.part)
+
+
+def _left_of(limit: int, entries: Sequence[_Found]) -> int:
+    """Return `PagePart.left` for a read that has given these entries."""
+    # A member of the due set is longer than its envelope, and an entry of a lane is shorter.
+    was_cut_short = is_cut_short(max(each.stored, each.raw, key=len) for each in entries)
+    return limit - len(entries) if was_cut_short else 0
 
 
 def _choose(entries: Sequence[_Found], state: WaitingState | None, change: Change) -> list[tuple[_Found, Any]]:

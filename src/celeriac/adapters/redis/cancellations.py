@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
+from celeriac.adapters.base.backlog import REQUEST_BYTES_MAX
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.keys import RedisKeys
@@ -111,7 +112,7 @@ class CancellationExpirer:
         cursor, seen = self._shared.eval(
             script("renew_cancellations"),
             [keys.cancelled, location.key],
-            [location.kind, scan.cursor, _CHUNK, f"{scan.began_at:.6f}", KEEP_S],
+            [location.kind, scan.cursor, _CHUNK, f"{scan.began_at:.6f}", KEEP_S, REQUEST_BYTES_MAX],
         )
         scan.cursor = cursor.decode()
         if scan.cursor == "0":

@@ -24,6 +24,7 @@ from celeriac.adapters.base.records import record_of
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.adapters.redis.ranges import iter_fields
 
 # Maximum ids or names per script call, so that the server is never blocked for long.
 IDS_MAX = 256
@@ -176,10 +177,10 @@ def read_letters(
     for some in batched(numbered, IDS_MAX):
         numbers = [number for _, number in some]
         # The metadata first: a letter that is removed in between is then missing, instead of lacking its metadata.
-        keys = (f"{own_prefix}index:metadata", f"{own_prefix}dead-letters")
-        replies = shared.call_many([("HMGET", key, *numbers) for key in keys])
+        all_metadata = shared.call("HMGET", f"{own_prefix}index:metadata", *numbers)
+        texts = iter_fields(shared, f"{own_prefix}dead-letters", numbers)
 
-        for (at, _), indexed, text in zip(some, *replies, strict=True):
+        for (at, _), indexed, text in zip(some, all_metadata, texts, strict=True):
             letter = None if text is None else parse_dead_letter(text, at)
             if letter is not None and (metadata := parse_metadata(indexed)):
                 error = base.decode_error(metadata.error.encode())

@@ -15,7 +15,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Any
 
 from celeriac._core.limits.lanes import UNKEYED_LIMIT
@@ -38,6 +38,7 @@ from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.keys import HIGH_LEVEL, RedisKeys, sent_at_of
+from celeriac.adapters.redis.ranges import iter_fields, iter_list, read_fields
 
 _CHUNK = 500
 _SEARCHED_LANES_MAX = 5
@@ -176,20 +177,23 @@ class RedisLanes(Lanes):
 
     def listed(self, queue: str, limit: int) -> list[bytes]:
         """Return up to `limit` envelopes that ``list_limited.lua`` has moved to the queue's list, the oldest first."""
-        raws = self._shared.call("LRANGE", self._keys.lists_of(queue)[0], -min(limit, _LISTED_MAX), -1)
-        return list(
-            takewhile(lambda raw: decode_envelope(raw, queue).message.lane.startswith(UNKEYED_LIMIT), reversed(raws))
-        )
+        size = min(limit, _LISTED_MAX)
+        raws = islice(iter_list(self._shared, self._keys.lists_of(queue)[0], size), size)
+        return list(takewhile(lambda raw: decode_envelope(raw, queue).message.lane.startswith(UNKEYED_LIMIT), raws))
 
     def read(self, queue: str, after: bytes, limit: int) -> tuple[list[Stored], bytes | None]:
-        """Return the ready messages among the `limit` entries that follow the entry `after`.
+        """Return the ready messages among the `limit` entries that follow the entry `after`, or fewer if they are large.
 
         Also return the value of `after` for the next call, or None if all entries have been read.
         """
         entries = self._shared.call(
             "ZRANGEBYLEX", self._keys.lanes(queue).entries, b"(" + after, "+", "LIMIT", 0, limit
         )
-        return self._fetch(queue, entries), entries[-1] if entries and len(entries) == limit else None
+        raws = read_fields(self._shared, self._keys.lanes(queue).ready, entries)
+        stored = [(entry, raw) for entry, raw in zip(entries, raws, strict=False) if raw is not None]
+
+        has_more = len(raws) < len(entries) or 0 < limit == len(entries)
+        return stored, entries[len(raws) - 1] if has_more else None
 
     def find_entry(self, queue: str, task_id: str) -> bytes | None:
         """Return the entry of a ready task if it is in one of the longest lanes, near the position that its id suggests."""
@@ -237,8 +241,7 @@ class RedisLanes(Lanes):
         return self._fetch(queue, [entry for reply in replies for entry in reply])
 
     def _fetch(self, queue: str, entries: Sequence[bytes]) -> list[Stored]:
-        ready = self._keys.lanes(queue).ready
-        raws = [raw for some in batched(entries, _CHUNK) for raw in self._shared.call("HMGET", ready, *some)]
+        raws = iter_fields(self._shared, self._keys.lanes(queue).ready, entries)
         return [(entry, raw) for entry, raw in zip(entries, raws, strict=True) if raw is not None]
 
 

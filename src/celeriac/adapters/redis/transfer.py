@@ -34,6 +34,7 @@ from celeriac._core.model.ports.transfer import (
 )
 from celeriac._core.wire.envelope import decode_envelope, list_level, with_counters
 from celeriac._core.wire.records import SAVED_GROUP
+from celeriac.adapters.base.backlog import REQUEST_BYTES_MAX
 from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of
 from celeriac.adapters.redis.admin import decode_claimed
 from celeriac.adapters.redis.chords import CHORD_KEY, RedisChordStore
@@ -48,6 +49,7 @@ from celeriac.adapters.redis.kv import KV_PREFIX, expiry_arguments
 from celeriac.adapters.redis.lease_scripts import BuryVerdict
 from celeriac.adapters.redis.placeholders import is_placeholder
 from celeriac.adapters.redis.publish import RedisPublisher
+from celeriac.adapters.redis.ranges import iter_list
 from celeriac.adapters.redis.results import RecordLayout, milliseconds
 from celeriac.adapters.redis.sweep import requeue_batches
 
@@ -167,10 +169,8 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
             # `_in_lanes` has already yielded the parked and delayed messages of ordered lanes.
             yield from (each for each in chain(parked, delayed) if each is not None and not each.message.ordered)
             for key in self._keys.lists_of(queue):
-                last = -1  # senders add at the other end
-                while raws := self._shared.call("LRANGE", key, last - _PAGE + 1, last):
-                    yield from (_stored(queue, raw) for raw in reversed(raws) if not is_placeholder(raw))
-                    last -= _PAGE
+                raws = iter_list(self._shared, key, _PAGE)
+                yield from (_stored(queue, raw) for raw in raws if not is_placeholder(raw))
 
     def _pages(self, key: str, *options: str) -> Iterator[list[bytes]]:
         """Yield the members of a sorted set. A sender's additions can only make some appear twice."""
@@ -204,8 +204,9 @@ class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
                 return self._parked(queue, number, float(parked_at or 0))
             case [b"delayed", due_at, digits]:
                 # `digits` is the message's sequence number in the due set. The script reads what follows a number.
+                before = b"%x" % (int(digits, 16) - 1)
                 member = self._shared.eval(
-                    script("read_due"), [self._keys.due(queue)], [due_at, b"%x" % (int(digits, 16) - 1), 1]
+                    script("read_due"), [self._keys.due(queue)], [1, REQUEST_BYTES_MAX, due_at, before]
                 )
                 return _delayed(queue, member[0], float(member[1])) if member else None
         return None

@@ -78,7 +78,7 @@ class Backlog(ABC):
             queue: The queue to read.
             state: If given, return only messages in this state.
             cursor: The cursor of an earlier page or message, or None to start.
-            limit: The number of messages to examine.
+            limit: The number of messages to examine. A page of large messages may end earlier, after a few MB.
 
         Raises:
             InvalidArgument: `cursor` is not a cursor of this broker.
@@ -88,9 +88,10 @@ class Backlog(ABC):
     def change(
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
     ) -> ScanPage:
-        """Read one page of `scan` and change its messages. Return those that were changed, as they were before.
+        """Examine `limit` messages as `scan` does, and change them. Return those that were changed, as they were before.
 
         Each message is changed atomically, and not at all if a worker has claimed it. It keeps its counters.
+        Large messages take several requests.
         """
 
     @abstractmethod

@@ -7,9 +7,6 @@ local MANY_CLAIMS = 48
 -- The maximum number of messages examined per request, even if none is due, because a script blocks the server. A
 -- connection that blocks on a list with messages left wakes immediately.
 local EXAMINED_MAX = 2000
--- A request claims no more once its messages have this many bytes. Each is copied several times, which is much slower
--- when the copies do not fit in the CPU's cache or in memory that the server already has.
-local BYTES_MAX = 1500000
 
 -- A server that dies while writing its append-only file may keep the first part of a request and replay it at a later
 -- start (see docs/adr/0004). A removal by position would then hit other messages. So messages are removed from their
@@ -49,36 +46,35 @@ if not is_plain then
 end
 
 -- Return up to `wanted` next messages of a list, or false if the key is not a list.
-local function next_of(list, wanted)
-  if not removes_last then
-    local raws = redis.pcall('RPOP', list, wanted) or {}
-    return not is_bad_key(raws, list) and raws
-  end
+local function next_of(list, wanted, bytes_max)
   local before = read_counts[list] or 0
-  local raws = redis.pcall('LRANGE', list, -before - wanted, -before - 1)
-  if is_bad_key(raws, list) then
-    return false
-  end
-  local count = #raws
-  if count > 0 then
+  local is_list = true
+  local raws = read_range(function(offset, size)
+    local run
+    if removes_last then
+      run = redis.pcall('LRANGE', list, -before - offset - size, -before - offset - 1)
+    else
+      run = redis.pcall('RPOP', list, size) or {}
+    end
+    is_list = not is_bad_key(run, list)
+    return removes_last and reversed(run) or run -- an error has no elements
+  end, wanted, bytes_max, not removes_last and {keeps_all = true})
+
+  if removes_last and #raws > 0 then
     if before == 0 then
       read_lists[#read_lists + 1] = list
     end
-    read_counts[list] = before + count
-    for at = 1, count / 2 do
-      raws[at], raws[count + 1 - at] = raws[count + 1 - at], raws[at]
-    end
+    read_counts[list] = before + #raws
   end
-  return raws
+  return is_list and raws
 end
 
--- Return how many messages to read next. A few are read first, and their size shows how many more are likely to fit.
+-- Return how many more messages may be read.
 local function room()
-  if examined >= EXAMINED_MAX or bytes >= BYTES_MAX then
+  if examined >= EXAMINED_MAX or bytes >= CLAIM_BYTES_MAX then
     return 0
   end
-  local fit = bytes > 0 and math.ceil((BYTES_MAX - bytes) * #envelopes / bytes) or CHUNK
-  return math.min(CHUNK, limit - #envelopes, 1 + 15 * examined, fit)
+  return math.min(CHUNK, limit - #envelopes)
 end
 
 --@include owners
@@ -116,6 +112,7 @@ local function claim(position, level, raws, entries)
   local locked = entries and {}
   for index = 1, #raws do
     local raw = raws[index]
+    bytes = bytes + #raw
     local entry = entries and entries[index]
     local is_rare = not entry and string.sub(raw, 1, 35) ~= FRESH_PLAIN
     local due_at = is_rare and due_of(raw)
@@ -128,7 +125,6 @@ local function claim(position, level, raws, entries)
     elseif not (is_rare and string.sub(raw, 1, #PLACEHOLDER_START) == PLACEHOLDER_START) then
       local count = #envelopes + 1
       envelopes[count] = raw
-      bytes = bytes + #raw
       local tag = tag_start .. string.format('%d', key_before + count) .. tag_end
       claimed = claimed + 1
       values[2 * claimed - 1] = tag
@@ -171,7 +167,7 @@ local function claim_list(position, level, list)
   local exists = false
   local wanted = room()
   while wanted > 0 do
-    local raws = next_of(list, wanted)
+    local raws = next_of(list, wanted, CLAIM_BYTES_MAX - bytes)
     if not raws then
       return true -- the key is not a list
     end
@@ -311,7 +307,7 @@ else
   claim_queues()
 end
 
-if open[1] and (is_cut_short or bytes >= BYTES_MAX or (has_lanes and examined >= EXAMINED_MAX)) then
+if open[1] and (is_cut_short or bytes >= CLAIM_BYTES_MAX or (has_lanes and examined >= EXAMINED_MAX)) then
   -- More may be waiting, and a lane or a list that is only polled would not say so.
   wake_at(open[1], now)
 elseif paused_with_lanes then

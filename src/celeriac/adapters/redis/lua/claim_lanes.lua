@@ -8,6 +8,7 @@
 -- The maximum number of skipped lanes that a request passes.
 local PASSED_MAX = 20000
 local passed = 0
+local ROUND_MAX = 2 * RUN_MAX -- a run for each side
 
 local ORDERED_DIGIT = tostring(LEVELS[1]) -- the level in which ordered lanes are stored
 local PLAIN_HIGH = '\\/ f' -- the member of the turns for the lane \/
@@ -127,7 +128,7 @@ local function read_by_age(round, share)
     end
   end
   local wanted = from_list + share - #items
-  local raws = wanted > 0 and next_of(list, wanted) or {}
+  local raws = wanted > 0 and next_of(list, wanted, math.huge) or {}
   for at = from_list + 1, #raws do
     items[#items + 1] = raws[at]
   end
@@ -281,6 +282,13 @@ local function claim_round(round, wanted)
   return true
 end
 
+-- Return how many messages the next round may claim. A round ends the turns of its lanes before it reads their messages,
+-- so it cannot stop halfway. The first rounds are therefore small, and show how many more messages are likely to fit.
+local function round_size()
+  local fit = bytes > 0 and math.ceil((CLAIM_BYTES_MAX - bytes) * math.max(1, examined) / bytes) or ROUND_MAX
+  return math.min(room(), ROUND_MAX, 1 + 15 * examined, fit)
+end
+
 -- Return false if no lane has a turn. The caller then reads the list alone. `digit` is the level as it stands in
 -- entries, and `list` is nil for the level +.
 claim_lanes = function(position, level, digit, list)
@@ -300,7 +308,7 @@ claim_lanes = function(position, level, digit, list)
   round.side = given_back_side or side
   local has_more = true
   while has_more and room() > 0 do
-    has_more = claim_round(round, room())
+    has_more = claim_round(round, round_size())
   end
   if round.side ~= side then
     redis.call('HSET', OWNER_KEY, 'side:' .. turns, round.side)

@@ -247,8 +247,10 @@ local function first_due_at(own, queue)
   return not is_bad_key(reply, due) and tonumber(reply[2]) or false
 end
 
--- Move due messages to their lanes or the front of their lists, earliest first. Return their number, and the next due
--- time or false.
+--@include ranges
+
+-- Move due messages to their lanes or the front of their lists, earliest first, and no more than a claim can take.
+-- Return their number, and the next due time or false.
 -- A message that cannot be pushed is retried later. A malformed member is pushed as it is, and fails to decode there.
 local function promote(prefix, own, sep, levels, queue, now, limit)
   local due = own .. 'due:' .. queue
@@ -257,7 +259,9 @@ local function promote(prefix, own, sep, levels, queue, now, limit)
     return 0, first_at
   end
   local at_most = string.format('%.6f', now)
-  local members = redis.call('ZRANGEBYSCORE', due, '-inf', at_most, 'LIMIT', 0, limit)
+  local members, bytes = read_range(function(offset, size)
+    return redis.call('ZRANGEBYSCORE', due, '-inf', at_most, 'LIMIT', offset, size)
+  end, tonumber(limit), CLAIM_BYTES_MAX)
   local moved = {}
   for at = #members, 1, -1 do
     local level, raw = string.match(members[at], '^%x+ (%d) (.*)$')
@@ -268,7 +272,7 @@ local function promote(prefix, own, sep, levels, queue, now, limit)
     end
   end
   -- Remove last, and never by rank. See the note on truncated append-only files in claim.lua.
-  if #members < limit then
+  if #members < limit and bytes < CLAIM_BYTES_MAX then
     redis.call('ZREMRANGEBYSCORE', due, '-inf', at_most)
   else
     for at = 1, #moved, 500 do

@@ -8,7 +8,6 @@ local now = server_time()
 local limit = tonumber(ARGV[1])
 local bytes_max = tonumber(ARGV[2])
 local last_list = 3 + tonumber(ARGV[3])
-local FIRST_CHUNK = 4
 local PLACEHOLDER_START = '{"celeriac_placeholder": ' -- as in placeholder.lua
 
 local is_named = {}
@@ -41,25 +40,16 @@ local function note(raw)
   end
 end
 
--- Note the envelopes that `read(offset, size)` returns. A few are read first, and their size shows how many more fit.
+-- Note the envelopes that `read` returns (see `read_range`), within what is left of the limits.
 local function note_all(read)
-  local offset = 0
-  while count < limit and bytes < bytes_max do
-    local fit = bytes > 0 and math.ceil((bytes_max - bytes) * count / bytes) or FIRST_CHUNK
-    local size = math.min(limit - count, fit, 256)
-    local raws = read(offset, size)
-    for _, raw in ipairs(raws) do
-      if raw then
-        bytes = bytes + #raw
-        note(raw)
-      end
-    end
-    count = count + #raws
-    offset = offset + size
-    if #raws < size then
-      break
+  local raws, size = read_range(read, limit - count, bytes_max - bytes)
+  for _, raw in ipairs(raws) do
+    if raw then
+      note(raw)
     end
   end
+  count = count + #raws
+  bytes = bytes + size
 end
 
 -- Return an equal share of the entries of each of the next lanes, interleaved.
@@ -89,7 +79,7 @@ end
 
 for at = 4, last_list do
   note_all(function(offset, size)
-    return redis.call('LRANGE', KEYS[at], -offset - size, -offset - 1)
+    return reversed(redis.call('LRANGE', KEYS[at], -offset - size, -offset - 1))
   end)
 end
 
