@@ -7,6 +7,7 @@ local MANY_CLAIMS = 48
 -- The maximum number of messages examined per request, even if none is due, because a script blocks the server. A
 -- connection that blocks on a list with messages left wakes immediately.
 local EXAMINED_MAX = 2000
+local CLAIM_RUN_MAX = 32 -- with shorter runs, the further commands would slow down the claim of small messages
 
 -- A server that dies while writing its append-only file may keep the first part of a request and replay it at a later
 -- start (see docs/adr/0004). A removal by position would then hit other messages. So messages are removed from their
@@ -58,7 +59,7 @@ local function next_of(list, wanted, bytes_max)
     end
     is_list = not is_bad_key(run, list)
     return removes_last and reversed(run) or run -- an error has no elements
-  end, wanted, bytes_max, not removes_last and {keeps_all = true})
+  end, wanted, bytes_max, {run_max = CLAIM_RUN_MAX, keeps_all = not removes_last})
 
   if removes_last and #raws > 0 then
     if before == 0 then

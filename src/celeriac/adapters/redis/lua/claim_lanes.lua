@@ -8,7 +8,6 @@
 -- The maximum number of skipped lanes that a request passes.
 local PASSED_MAX = 20000
 local passed = 0
-local ROUND_MAX = 2 * RUN_MAX -- a run for each side
 
 local ORDERED_DIGIT = tostring(LEVELS[1]) -- the level in which ordered lanes are stored
 local PLAIN_HIGH = '\\/ f' -- the member of the turns for the lane \/
@@ -285,8 +284,8 @@ end
 -- Return how many messages the next round may claim. A round ends the turns of its lanes before it reads their messages,
 -- so it cannot stop halfway. The first rounds are therefore small, and show how many more messages are likely to fit.
 local function round_size()
-  local fit = bytes > 0 and math.ceil((CLAIM_BYTES_MAX - bytes) * math.max(1, examined) / bytes) or ROUND_MAX
-  return math.min(room(), ROUND_MAX, 1 + 15 * examined, fit)
+  local fit = bytes > 0 and math.ceil((CLAIM_BYTES_MAX - bytes) * math.max(1, examined) / bytes) or CLAIM_RUN_MAX
+  return math.min(room(), CLAIM_RUN_MAX, 1 + 15 * examined, fit)
 end
 
 -- Return false if no lane has a turn. The caller then reads the list alone. `digit` is the level as it stands in
