@@ -40,6 +40,7 @@ from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import Clock, Serializer
 from celeriac._core.model.runs.context import Run, peek_run
 from celeriac._core.model.runs.run import ChordCounter, ResultPolicy, Runnable
+from celeriac._core.model.stores.essential import essential_writes
 from celeriac._core.model.workflows.canvas import EXPRESSIONS, Expression, FollowingSteps
 from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.workflows.derived_ids import DerivedIds
@@ -390,7 +391,9 @@ def retry_backend_call(do: Callable[[], R], run: Run | None = None) -> R:
 
     while True:
         try:
-            return do()
+            # A wait for a full store would hold a slot, without which the store is not drained.
+            with essential_writes():
+                return do()
         except BackendUnavailable as exc:
             if exc.lacks_replicas and _is_worker_stopping(run or peek_run()):
                 ends_at = min(ends_at, time.monotonic() + _STOPPING_UNCONFIRMED_S_MAX)

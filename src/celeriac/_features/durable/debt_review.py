@@ -21,6 +21,7 @@ from itertools import islice
 from celeriac._client.protocols import AppLike
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.errors import BackendError, CeleriacError, NoStateStore, RightMissing
+from celeriac._core.model.stores.essential import essential_writes
 from celeriac._features.durable.debts import record_debt
 from celeriac._features.durable.journals.formats import FORMAT
 from celeriac._features.durable.journals.store import journal_key, journals_of
@@ -52,7 +53,8 @@ def reviewing_debts(app: AppLike, task_names: Collection[str]) -> Generator[None
 def _keep_reviewing(app: AppLike, task_names: Collection[str], stopping: threading.Event) -> None:
     while not stopping.is_set():
         try:
-            review_if_due(app, task_names, stopping)
+            with essential_writes():
+                review_if_due(app, task_names, stopping)
         except (NoStateStore, RightMissing, NotImplementedError):  # there are no journals, or they cannot be listed
             return
         except CeleriacError as error:

@@ -13,6 +13,7 @@ from celeriac._core.model.message import Record
 from celeriac._core.model.ports import ResultWaits, ResultWatch, StateBackend
 from celeriac._core.model.ports.adapter import Shortage
 from celeriac._core.model.ports.transfer import BackendTransfer
+from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.model.states import READY_STATES, REVOKED, SUCCESS
 from celeriac._core.model.stores.facts import BackendFacts
 from celeriac._core.runtime.batches import batched
@@ -107,7 +108,9 @@ class RedisBackend(StateBackend):
                 keys.append(key)
                 args += (value, expires_ms)
 
-            if all(record.state == REVOKED for record in some):  # deleting tasks must work on a full server
+            # Deleting tasks must work on a full server. So must a task's progress, whose place its outcome takes.
+            is_progress_of_task = get_current_run() is not None and all(map(_is_progress, some))
+            if is_progress_of_task or all(record.state == REVOKED for record in some):
                 # A server at ``maxmemory`` lets a script write if its first write is a deletion. Given a prefix as a
                 # further argument, the script therefore begins by deleting the key PREFIX + "nothing". Because of the
                 # NUL byte, that is not the key of any record.

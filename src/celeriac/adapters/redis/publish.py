@@ -13,6 +13,7 @@ import uuid
 from collections.abc import Collection, Sequence
 
 from celeriac._core.model.message import Message
+from celeriac._core.model.stores.essential import is_essential
 from celeriac._core.system.fork import after_fork_each
 from celeriac._core.wire.envelope import encode_envelope, list_level
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -86,7 +87,7 @@ class RedisPublisher:
         # connection. It cannot wait for that request to end, so it uses the bulk connection too.
         if size_bytes >= REQUEST_BYTES_MAX or queue.is_led_by(thread):
             queue = self._bulk_writer.queue
-        queue.complete(PendingSend(rows, number, size_bytes, has_lanes, time.monotonic(), thread))
+        queue.complete(PendingSend(rows, number, size_bytes, has_lanes, time.monotonic(), thread, is_essential()))
 
     def encode(self, message: Message) -> tuple[str, bytes]:
         """Return a message's list key and envelope. Raises `BrokerRejected`."""

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from celeriac._core.model.message import Record
 from celeriac._core.model.runs.context import get_current_run
+from celeriac._core.model.stores.essential import is_essential
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.records import SAVED_GROUP
 from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
@@ -110,8 +111,8 @@ def milliseconds(seconds: float | None) -> int:
 
 
 def set_command(key: str | bytes, value: bytes, *options: Argument) -> Command:
-    """Return a SET. Inside a task it succeeds even at ``maxmemory``, so that the workflows in a backlog can go on."""
-    if len(value) > _WHEN_FULL_BYTES_MAX or get_current_run() is None:
+    """Return a SET. Inside a task or `essential_writes` it succeeds even at ``maxmemory``, so that workflows go on."""
+    if len(value) > _WHEN_FULL_BYTES_MAX or (get_current_run() is None and not is_essential()):
         return ("SET", key, value, *options)
     # A server at ``maxmemory`` lets a script write if its first write is a deletion. The script therefore begins by
     # deleting the key PREFIX + "nothing". Because of the NUL byte, that is not a key that is in use.

@@ -41,9 +41,11 @@ class PendingSend(Struct, eq=False):
     """Unique among the sends of this process."""
     size_bytes: int
     has_lanes: bool
-    """Whether a message needs ``publish.lua``."""
+    """Whether a message needs ``publish.lua`` for its lane."""
     called_at: float
     thread: int
+    is_essential: bool = False
+    """Whether a server at ``maxmemory`` is to accept it, which also needs ``publish.lua``."""
     request: StoreRequest | None = None
     """The request that may have carried it to the server."""
     is_done: bool = False

@@ -2,7 +2,7 @@
 
 This is the last part of a publish on Redis. The thread that leads a `SendQueue` (see `celeriac.adapters.redis.sends`)
 passes the waiting sends to a `MessageWriter`. The writer stores them in one request: with LPUSH commands, or with the
-script ``publish.lua`` if a message belongs in a lane.
+script ``publish.lua`` if a message belongs in a lane or has to be accepted by a full server.
 
 If the connection fails before the reply arrives, the messages may or may not be stored, and sending them again could
 run the tasks twice. Each request therefore also writes its number to the *writer's marker*, a key that soon expires.
@@ -179,8 +179,8 @@ class MessageWriter:
     def _send(self, request: StoreRequest, timeout_s: float) -> None:
         """Store the messages of a request and its marker."""
         for send in request.sends:
-            if send.has_lanes:
-                self._send_with_lanes(request, timeout_s)
+            if send.has_lanes or send.is_essential:
+                self._send_with_script(request, timeout_s)
                 return
         self._send_to_lists(request, timeout_s)
 
@@ -278,15 +278,21 @@ class MessageWriter:
             with suppress(*STORE_ERRORS):
                 self._shared.run(late)
 
-    def _send_with_lanes(self, request: StoreRequest, timeout_s: float) -> None:
+    def _send_with_script(self, request: StoreRequest, timeout_s: float) -> None:
         """Store a request with one script, which checks the lists before it writes."""
         shared = self._shared
         number = request.number
         rows = [row for send in request.sends for row in send.rows]
         deadline = time.monotonic() + timeout_s
-        arguments = [number, self._marker_s, *(each for row in rows for each in row)]
+        is_essential = all(send.is_essential for send in request.sends)
+        arguments = [number, self._marker_s, int(is_essential), *(each for row in rows for each in row)]
         store = script("publish").command([self._keys.own_prefix, self._marker], arguments)
-        self._declare_apart(partial(self.declare, {queue for queue, _, _ in rows}), timeout_s)
+
+        def declarations() -> list[Command]:
+            commands = self.declare({queue for queue, _, _ in rows})
+            return [self._keys.even_when_full(*cast("Any", each)) for each in commands] if is_essential else commands
+
+        self._declare_apart(declarations, timeout_s)
         try:
             shared.call_write(*store, timeout_s=max(deadline - time.monotonic(), 0.001))
         except STORE_ERRORS:

@@ -1,9 +1,11 @@
--- Store a batch of messages, some of which have a lane, and the number of the batch.
+-- Store a batch of messages, which may have lanes, and the number of the batch.
 -- KEYS: the prefix of Celeriac's own keys; the publisher's marker.
--- ARGV: the number; its lifetime in seconds; and for each message: its queue, its list or '' if it has a lane, and its
--- envelope. A message with the priority "high" and no lane has both a list and an entry.
+-- ARGV: the number; its lifetime in seconds; 1 to store them even at maxmemory; and for each message: its queue, its
+-- list or '' if it has a lane, and its envelope.
+-- A message with the priority "high" and no lane has both a list and an entry.
 --@include envelopes
 --@include idle_consumers
+--@include maxmemory
 --@include wakeups
 local WAKE_ALL_EACH_S = 60 -- a new consumer learns from that wakeup that the queue has lanes
 defers_wakeups = true
@@ -14,12 +16,15 @@ local marker = KEYS[2]
 local number = ARGV[1]
 local marker_s = ARGV[2]
 -- A script that fails halfway is not rolled back.
-for at = 4, #ARGV, 3 do
+for at = 5, #ARGV, 3 do
   if ARGV[at] ~= '' and not lists[ARGV[at]] then
     lists[ARGV[at]] = redis.call('LLEN', ARGV[at])
   end
 end
--- The first write, which a server at maxmemory refuses.
+if ARGV[3] == '1' then
+  allow_at_maxmemory(own)
+end
+-- Otherwise this is the first write, which a server at maxmemory refuses.
 redis.call('SET', marker, 0, 'EX', marker_s)
 
 -- The script blocks the server, so ready messages are written many at a time, which `to_lane` would not do.
@@ -37,7 +42,7 @@ end
 
 local seen = {}
 local high = {}
-for at = 3, #ARGV, 3 do
+for at = 4, #ARGV, 3 do
   local queue = ARGV[at]
   local list = ARGV[at + 1]
   local raw = ARGV[at + 2]
