@@ -10,7 +10,7 @@ id of a row, so that every page reads a range of one index.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import compress, product
 from typing import TYPE_CHECKING, Any
 
@@ -29,7 +29,10 @@ from celeriac._core.model.ports.backlog import (
 )
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.backlog import (
+    REQUEST_BYTES_MAX,
+    PagePart,
     Position,
+    change_in_parts,
     decode_position,
     encode_cursor,
     limit_per_queue,
@@ -41,7 +44,7 @@ from celeriac.adapters.sql.by_key import delete_rows, lock_rows
 from celeriac.adapters.sql.cancellations import decode_ancestors
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.deadlines import BULK
-from celeriac.adapters.sql.dialects import NOW
+from celeriac.adapters.sql.dialects import NOW, POSTGRESQL
 from celeriac.adapters.sql.lanes import LaneClaims
 from celeriac.adapters.sql.messages import (
     IS_DUE,
@@ -54,6 +57,7 @@ from celeriac.adapters.sql.messages import (
     rows_of,
 )
 from celeriac.adapters.sql.schema import DELAYED, IN_LANE, ORDERED_PRECEDENCE, POSITION, READY, decode_stored, message
+from celeriac.adapters.sql.sizes import SIZE, within_bytes
 from celeriac.adapters.sql.statements import notify
 
 if TYPE_CHECKING:
@@ -78,6 +82,9 @@ class SqlBacklog(Backlog):
 
     def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanPage:
         """Read the next waiting messages after `cursor`."""
+        return self._scan_part(queue, state, cursor, limit).page
+
+    def _scan_part(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> PagePart:
         start = decode_position(cursor) if cursor else (DELAYED, 0, 0)
         return self._db.read(_scan, queue, state, start, limit, timeout=BULK)
 
@@ -85,12 +92,16 @@ class SqlBacklog(Backlog):
         self, queue: str, state: WaitingState | None, cursor: str | None, limit: int, change: Change
     ) -> ScanPage:
         """Change the next waiting messages after `cursor`."""
-        page = self.scan(queue, state, cursor, limit)
+        return change_in_parts(partial(self._change_part, queue, state, change), cursor, limit)
+
+    def _change_part(
+        self, queue: str, state: WaitingState | None, change: Change, cursor: str | None, limit: int
+    ) -> PagePart:
+        page, left = self._scan_part(queue, state, cursor, limit)
         rewritten = [(old, new) for old in page.messages if (new := change.rewrite(old)) != "keep"]
         changes = [(old, None if isinstance(new, str) else rows_of([new])[0]) for old, new in rewritten]
-        if not changes:
-            return ScanPage([], page.cursor)
-        return ScanPage(self._db.write(_change, queue, changes, change.makes_ready), page.cursor)
+        changed = self._db.write(_change, queue, changes, change.makes_ready) if changes else []
+        return PagePart(ScanPage(changed, page.cursor), left)
 
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
         """Return a cursor shortly before a task, if one is found."""
@@ -141,7 +152,7 @@ def _view(row: Any) -> ScannedMessage:
     )
 
 
-def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Position, limit: int) -> ScanPage:
+def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Position, limit: int) -> PagePart:
     """Return the next messages after `start`: the delayed rows, the ready ones, and then those in lanes.
 
     `state` is the state that the caller asks for, "ready" or "delayed". `stored` is the state of the cursor's row in
@@ -157,13 +168,22 @@ def _scan(conn: sa.Connection, queue: str, state: WaitingState | None, start: Po
         ranges += map(in_state, _WAITING[_WAITING.index(stored) + 1 :])
 
     found: list[ScannedMessage] = []
+    total_bytes = 0
+    is_full = False
     for where in ranges:
-        if len(found) < limit:
-            query = _ROWS.where(where, m.queue == queue).order_by(m.precedence, POSITION).limit(limit - len(found))
-            found += map(_view, conn.execute(query))
+        query = _ROWS.where(where, m.queue == queue).order_by(m.precedence, POSITION).limit(limit - len(found))
+        if conn.dialect.name == POSTGRESQL:
+            query = within_bytes(query.add_columns(SIZE), *_ROWS.selected_columns.keys())
+        rows = conn.execute(query).all()
+        found += map(_view, rows)
 
-    after = found[-1].cursor if len(found) == limit else None
-    return ScanPage([each for each in found if state in {None, each.state}], after)
+        total_bytes += sum(len(row.data) for row in rows)
+        is_full = len(found) == limit or total_bytes >= REQUEST_BYTES_MAX
+        if is_full:
+            break
+
+    after = found[-1].cursor if is_full else None
+    return PagePart(ScanPage([each for each in found if state in {None, each.state}], after), limit - len(found))
 
 
 def _change(

@@ -5,7 +5,8 @@ settlements in its own. Every function that takes `conn` runs inside the caller'
 called after the commit, so that the writer lock is not held while the messages are decoded.
 
 A claim first promotes the delayed messages that have become due, by moving their state rows from ``due`` to ``ready``.
-It then moves rows from ``ready`` to ``claimed``, in the order of their rank and key.
+It then moves rows from ``ready`` to ``claimed``, in the order of their rank and key. It ends early once it has
+`REQUEST_BYTES_MAX` of messages.
 
 Two things change that order:
 
@@ -25,9 +26,11 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac._core.model.marks.cancel_scope import revocable_ids, with_revocations
 from celeriac._core.model.message import ClaimRequest, Delivery, Receipt
+from celeriac.adapters.base.backlog import REQUEST_BYTES_MAX
 from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.driver import ClockedConnection
@@ -38,10 +41,14 @@ from celeriac.adapters.sqlite.messages import UNREADABLE, DamagedRow, decode_mes
 _PROMOTE_MAX = 256
 _ABOVE_ALL_KEYS = 1 << 62
 _NO_KEYS = frozenset[int]()
+_data_of = attrgetter("data")
 
+# SQLite knows the length of a value without reading it. Large ones are read later, for as long as they fit in the claim.
+_SMALL_DATA = "case when length(m.data)<=4096 then m.data else x'' end"
 # `cross join` fixes the order of the loops: the planner, knowing no statistics, may choose the other one.
 _READY = (
-    "select r.key, r.rank, r.attempt, r.crashes, m.data, m.history from ready r cross join message m on m.key=r.key"
+    f"select r.key, r.rank, r.attempt, r.crashes, {_SMALL_DATA}, m.history "  # noqa: S608 - our own constant
+    "from ready r cross join message m on m.key=r.key"
 )
 _TAKE = f"{_READY} where r.queue=? order by r.rank, r.key limit ?"
 _TAKE_OF_LANE = f"{_READY} where r.queue=? and r.rank=? and r.key>? order by r.key limit ?"
@@ -74,6 +81,7 @@ class TakenRow(Struct, frozen=True, gc=False):
     earlier_attempts: int
     crashes: int
     data: bytes
+    """Empty for a large message, until `_with_data` has read it."""
     history: int
 
 
@@ -170,7 +178,7 @@ def claim(
         taken += _claim_from_queue(conn, owner, status, request.limit - len(taken))
         order.end_turn(name)
 
-        if len(taken) == request.limit:
+        if len(taken) == request.limit or sum(map(len, map(_data_of, taken))) >= REQUEST_BYTES_MAX:
             if conn.execute("select 1 from ready where queue=? limit 1", (status.id,)).fetchone():
                 more.append(name)
             break
@@ -192,14 +200,14 @@ def _claim_from_queue(
     starved = owner.starvation_check.find_starved(conn, status.id, owner.turns)
     first: Sequence[TakenRow] = ()
     if starved is not None:
-        first = _read_lane(conn, status.id, starved.rank, after_key=starved.key - 1, limit=1)
+        first = _with_data(conn, _read_lane(conn, status.id, starved.rank, after_key=starved.key - 1, limit=1))
         _move_to_claimed(conn, owner.node, status.id, first)
         limit -= 1
 
     if has_lanes:
         owner.turns.is_used = True
         owner.turns.allow_shortlists(conn)
-        rows = _read_in_turns(conn, owner.turns, status.id, limit)
+        rows = _with_data(conn, _read_in_turns(conn, owner.turns, status.id, limit))
         _move_to_claimed(conn, owner.node, status.id, rows)
     else:
         rows = _claim_front(conn, owner.node, status.id, limit)
@@ -210,17 +218,33 @@ def _claim_from_queue(
 
 
 def _claim_front(conn: ClockedConnection, node: int, queue: int, limit: int) -> list[TakenRow]:
-    """Claim the first messages of a queue without lanes, in three statements however many there are."""
-    rows = list(starmap(TakenRow, conn.execute(_TAKE, (queue, limit)).fetchall()))
+    """Claim the first messages of a queue without lanes, in three statements however many small ones there are."""
+    rows = _with_data(conn, list(starmap(TakenRow, conn.execute(_TAKE, (queue, limit)).fetchall())))
     if rows:
         conn.execute(
             "insert into claimed(key, node, attempt, crashes, queue, rank) "
             "select key, ?, attempt + 1, crashes, queue, rank from ready where queue=? order by rank, key limit ?",
-            (node, queue, limit),
+            (node, queue, len(rows)),
         )
         last = rows[-1]
         conn.execute("delete from ready where queue=? and (rank, key) <= (?, ?)", (queue, last.rank, last.key))
     return rows
+
+
+def _with_data(conn: ClockedConnection, rows: list[TakenRow]) -> list[TakenRow]:
+    """Read the large messages among these rows, and leave out the rows that follow `REQUEST_BYTES_MAX`."""
+    if all(map(_data_of, rows)):
+        return rows
+
+    found: list[TakenRow] = []
+    total_bytes = 0
+    for row in rows:
+        data = row.data or conn.execute("select data from message where key=?", (row.key,)).fetchone()[0]
+        found.append(replace(row, data=data))
+        total_bytes += len(data)
+        if total_bytes >= REQUEST_BYTES_MAX:
+            break
+    return found
 
 
 def _read_lane(conn: ClockedConnection, queue: int, rank: float, *, after_key: int, limit: int) -> list[TakenRow]:

@@ -106,7 +106,8 @@ _RECHECK_S = 0.05
 # WAL pages between checkpoints. Rare checkpoints are cheaper, and a 16 MB log is acceptable.
 _CHECKPOINT_PAGES = 4000
 _CACHE_KIB = 16 * 1024
-_MMAP_BYTES = 256 * 1024 * 1024
+# Mapped pages count as the memory of a process, so a large backlog is read without a mapping.
+_MMAP_BYTES = 32 * 1024 * 1024
 # Larger than the number of distinct statements, so that none is parsed twice.
 STATEMENTS_CACHED = 256
 # How long a fork waits for other threads' transactions. After that it proceeds and the child abandons the handle.
