@@ -24,6 +24,7 @@ receive the next message. A child's *lead* is the number of queued jobs that kee
 | Jobs are very short. | The depth ends at `depth_max`, or at the number of slots. | That bounds memory. |
 | A commit was slow. | That time does not count as the jobs' time. | Slow brokers would get the smallest batches. |
 | The same, with large payloads. | Their size counts, at `_BYTES_PER_S`. | That bounds memory. |
+| Large messages arrive. | The depth drops to what fits in `_HELD_BYTES_MAX`. | Earlier jobs say nothing of their size. |
 | The refill time exceeds `_NEAR_S`. | The depth covers a lead for `REFILLS_AHEAD` refills. | Slots would be idle. |
 | The same, with long jobs. | From `_LONG_JOB_REFILLS` on, there is no lead. | Another worker may be free sooner. |
 | The same, with short jobs. | There is no lead if half of the usual depth covers it. | Claims would be smaller. |
@@ -50,6 +51,10 @@ _FASTER = 0.25
 """The weight if they have become faster. A slowdown counts more, because it delays the queued jobs."""
 _BYTES_PER_S = 20_000_000
 """The speed that is assumed for arguments and results, so that a slow broker does not fill the node with large ones."""
+_HELD_BYTES_MAX = 16_000_000
+"""About how many bytes of bodies a node prefetches for all its children."""
+LARGE_BODY_BYTES = 16_000
+"""Smaller bodies cannot fill a node, at any depth."""
 _NEAR_S = 0.005
 """A broker that refills a slot within this time needs no lead."""
 REFILLS_AHEAD = 2
@@ -83,6 +88,17 @@ def on_prefetch(state: EngineState, event: PrefetchChanged, _now: Now, _out: Eng
     """Change the number of messages that the default pool holds. Those that it has already still run."""
     state.default_pool.prefetch_extra = event.extra
     state.pinned = event.extra is not None or state.policy.prefetch_multiplier is not None
+
+
+def limit_depth_by_size(state: EngineState, body_bytes: int) -> None:
+    """Lower an adaptive depth to what suits bodies of this size. It doubles again as jobs finish."""
+    if state.policy.prefetch_multiplier is not None or not state.children:
+        return
+    depth_max = _HELD_BYTES_MAX // (body_bytes * len(state.children))
+    for child in state.children.values():
+        # A job beyond the slots is allowed in any case, so that a child need not wait for its next message.
+        child.depth = min(child.depth, max(child.slots + 1, depth_max))
+        child.lead = max(0, min(child.lead, child.depth - child.slots))
 
 
 def least_time_s(job: InFlightJob, event: RunReport, follow_ups: Sequence[Message] = ()) -> float:
