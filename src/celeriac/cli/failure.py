@@ -28,6 +28,7 @@ from celeriac._core.model.errors import (
     StateStoreMisconfigured,
     UnknownOption,
 )
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac._core.system.machine import SYSTEM_NAME
 from celeriac._core.system.processes import CAN_FORK
 
@@ -70,10 +71,18 @@ class CommandError(Exception):
         """Print the error to standard error."""
         color = False if os.environ.get("NO_COLOR") else None
         if self.details:
-            click.echo(self.details.rstrip("\n"), err=True, color=color)
-        click.echo(f"{click.style('Error:', fg='red', bold=True)} {self.message}", err=True, color=color)
+            click.echo(escape_controls(self.details.rstrip("\n"), keeps_lines=True), err=True, color=color)
+        click.echo(
+            f"{click.style('Error:', fg='red', bold=True)} {escape_controls(self.message, keeps_lines=True)}",
+            err=True,
+            color=color,
+        )
         if self.hint:
-            click.echo(f"{click.style('Next:', fg='yellow')}  {self.hint}", err=True, color=color)
+            click.echo(
+                f"{click.style('Next:', fg='yellow')}  {escape_controls(self.hint, keeps_lines=True)}",
+                err=True,
+                color=color,
+            )
 
 
 NO_REMOTE_CONTROL_HINT = "Give the workers and this command the same state_backend, such as a Redis URL."

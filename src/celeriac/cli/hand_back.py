@@ -17,6 +17,7 @@ import click
 import msgspec
 
 from celeriac._core.monitoring.worker_registry import LOST_S
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.bulk import PROGRESS_S, BulkOptions
 from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET, EXIT_UNAVAILABLE, CommandError
@@ -98,7 +99,7 @@ def _preview_and_run(action: HandBack, bulk: BulkOptions) -> Sequence[KeptTask]:
 
 def _show(preview: HandBackPreview) -> None:
     for queue, count in preview.counts.items():
-        click.echo(f"To hand back in {queue}: {counted(count, 'task')}", err=True)
+        click.echo(escape_controls(f"To hand back in {queue}: {counted(count, 'task')}"), err=True)
     if preview.obsolete:
         click.echo(f"To delete, as cancelled or superseded: {counted(preview.obsolete, 'task')}", err=True)
     if preview.kept:

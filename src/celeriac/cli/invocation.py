@@ -14,6 +14,7 @@ from msgspec import Struct
 from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac._settings.sources import read_source, resolve
 from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
@@ -184,10 +185,10 @@ def suggest_command(arguments: str) -> str:
     """Return a command line that the user can copy: this program, its ``-A`` option, and the given arguments."""
     ctx = click.get_current_context(silent=True)
     if ctx is None:
-        return f"celeriac {arguments}"
+        return escape_controls(f"celeriac {arguments}")
     root = ctx.find_root()
     invocation = root.obj
     parts = [root.command_path]
     if isinstance(invocation, Invocation) and invocation.app_path and invocation.app_source == "-A":
         parts += ["-A", quote(invocation.app_path)]
-    return " ".join([*parts, arguments])
+    return escape_controls(" ".join([*parts, arguments]))

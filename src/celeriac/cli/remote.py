@@ -27,6 +27,7 @@ from celeriac._core.control.commands import (
     commands_of,
     find_command,
 )
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.admin import check_shared
 from celeriac.cli.command import CliCommand, OverridableOption, check_command, names_app
 from celeriac.cli.failure import (
@@ -191,9 +192,9 @@ def print_for_scripts(invocation: Invocation, received: NodeReplies, *, shows_re
     """Print ``->  NAME: OK`` or ``ERROR`` for each node, followed by its indented reply."""
     for node, answer in received.answers.items():
         verdict = "ERROR" if error_of(answer) else "OK"
-        click.echo(f"{'' if invocation.quiet else '-> '} {node}: {verdict}")
+        click.echo(f"{'' if invocation.quiet else '-> '} {escape_controls(node)}: {verdict}")
         if shows_replies:
-            click.echo(textwrap.indent(_reply_for_scripts(answer), "    "))
+            click.echo(textwrap.indent(escape_controls(_reply_for_scripts(answer), keeps_lines=True), "    "))
 
 
 def _reply_for_scripts(answer: Any) -> str:

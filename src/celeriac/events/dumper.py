@@ -6,6 +6,7 @@ from contextlib import suppress
 from datetime import datetime, timezone
 from typing import Any
 
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.events.messages import Event
 
 _LABELS = {
@@ -50,4 +51,4 @@ def one_line(value: Any) -> str:
     """Return a value's last line with control characters escaped. In a traceback, that line says the most."""
     text = str(value).strip()
     line = text.splitlines()[-1] if text else "''"
-    return line if line.isprintable() else line.encode("unicode_escape").decode("ascii")
+    return escape_controls(line)

@@ -9,12 +9,12 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac._core.engine.effects import LogMessage
-from celeriac._core.logs.format import on_one_line
 from celeriac._core.logs.setup import level_of
 from celeriac._core.model.advice.extras import pip_command
 from celeriac._core.model.calls.policy import EnginePolicy, TaskPolicy
 from celeriac._core.model.message import Head
 from celeriac._core.pools.pool import HostedPool
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac._core.wire.ipc import LoopBlockedFrame, OverMemoryFrame
 from celeriac.worker.config import WorkerConfig
 
@@ -111,7 +111,7 @@ def warn_of_memory(config: WorkerConfig, frame: OverMemoryFrame, last: Head | No
         frame.finished_jobs,
         frame.resident_kib,
         config.memory_per_child_max_kib,
-        "(unknown)" if last is None else on_one_line(f"{last.task}[{last.id}]"),
+        "(unknown)" if last is None else escape_controls(f"{last.task}[{last.id}]"),
         f" {unlogged} more reports of this were not logged." if unlogged else "",
         extra={"action": "child_over_memory", "data": {"task": None if last is None else last.task}},
     )
@@ -123,7 +123,7 @@ def warn_of_blocked_loop(frame: LoopBlockedFrame) -> None:
         "Task %s has blocked the event loop for over %g s, so the other coroutine tasks of its process cannot run. "
         'Move the blocking call into `await asyncio.to_thread(...)`, or give the task pool="prefork". '
         "This is logged once a minute for each task; `celeriac top` shows the total.",
-        on_one_line(f"{frame.task}[{frame.task_id}]"),
+        escape_controls(f"{frame.task}[{frame.task_id}]"),
         frame.blocked_s,
         extra={"action": "event_loop_blocked", "data": {"task": frame.task}},
     )
@@ -138,10 +138,10 @@ def log_engine_message(note: LogMessage, pool: HostedPool) -> None:
             fields[name] = value
         else:
             fields.update(child=name_in_log(found.pool, found.index), pid=found.pid)
-    facts = on_one_line(", ".join(f"{name}: {value}" for name, value in fields.items()))
+    facts = escape_controls(", ".join(f"{name}: {value}" for name, value in fields.items()))
     level = level_of(note.level)
     below = f"\n{note.traceback.rstrip()}" if note.traceback else ""
-    log.log(level, "%s [%s]%s", on_one_line(note.text), facts, below, extra={"action": note.action, "data": fields})
+    log.log(level, "%s [%s]%s", escape_controls(note.text), facts, below, extra={"action": note.action, "data": fields})
 
 
 def _log_thread_limits(policy: EnginePolicy, tasks: Sequence[TaskPolicy], default: str) -> None:

@@ -7,18 +7,16 @@ application has removed from its log.
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Callable
 from functools import partial
 from logging.handlers import QueueHandler
 
-from celeriac._core.logs.format import ColorFormatter, JsonFormatter, TaskFormatter
+from celeriac._core.logs.format import COLOR_CODE, ColorFormatter, JsonFormatter, TaskFormatter
 from celeriac._core.model.runs.context import Run, peek_run
 from celeriac._core.model.runs.inspection import PACKAGE_DIR
 from celeriac._core.runtime import logger_names
 
 _OWN_FORMATTERS = (ColorFormatter, TaskFormatter, JsonFormatter)
-_COLOR = re.compile(r"\x1b\[[0-9;]*m")
 
 
 def capture_logs(only_run: Callable[[], Run | None] = lambda: None) -> None:
@@ -61,7 +59,7 @@ def _format_and_keep(
         # Another formatter may hide secrets. Ours only add what is known anyway, such as the task's id.
         text = _message(record, formatter) if formatter and type(formatter) in _OWN_FORMATTERS else str(formatted)
         if "\x1b" in text:
-            text = _COLOR.sub("", text)
+            text = COLOR_CODE.sub("", text)
         level_name = "PRINT" if is_printed else str(record.levelname)
         log.add(record.created, level_name, text)
     return formatted

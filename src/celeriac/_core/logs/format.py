@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 import time
 from collections.abc import Mapping
 from datetime import datetime, timezone
@@ -11,6 +12,7 @@ from typing import Any
 import msgspec
 
 from celeriac._core.model.runs.context import get_current_run
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac._core.wire.saferepr import saferepr
 
 FORMAT = "[%(asctime)s: %(levelname)s/%(processName)s] %(message)s"
@@ -30,15 +32,18 @@ _COLORS: Mapping[int, str] = {
     logging.ERROR: "\x1b[31m",
     logging.CRITICAL: "\x1b[1;35m",
 }
+COLOR_CODE = re.compile(r"\x1b\[[0-9;]*m")
 
-
-def on_one_line(text: str) -> str:
-    """Escape line breaks and terminal control characters. Task names and ids are untrusted input."""
-    return text if text.isprintable() else repr(text)[1:-1]
+_LINE_BREAK = re.compile(r"\n(?=.)")
+_BREAK_BEFORE_BRACKET = re.compile(r"\n(?=[^\x00-\x7f]*[\[{].)")
+"""A line break before what looks like a text or JSON record, perhaps behind invisible characters."""
 
 
 class ColorFormatter(logging.Formatter):
     """A formatter that can colour each line by its level.
+
+    A record may quote users' text. So its own colours are dropped, its other control characters are escaped, and each
+    further line that could pass for a record is indented.
 
     Args:
         fmt: A `logging` format string.
@@ -75,8 +80,18 @@ class ColorFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Format a record, in colour if enabled."""
         text = super().format(record)
+        if not text.isprintable():
+            text = self._as_one_record(text)
+
         color = _COLORS.get(record.levelno) if self.use_color else None
         return text if color is None else f"{color}{text}{_RESET}"
+
+    def _as_one_record(self, text: str) -> str:
+        text = escape_controls(COLOR_CODE.sub("", text), keeps_lines=True)
+        # Where records begin with a bracket, as by default, tracebacks keep the margin that log parsers expect. In
+        # another format, any line could pass for a record.
+        has_bracket = (self._fmt or "").startswith("[")
+        return (_BREAK_BEFORE_BRACKET if has_bracket else _LINE_BREAK).sub("\n  ", text)
 
 
 class TaskFormatter(ColorFormatter):
@@ -87,7 +102,7 @@ class TaskFormatter(ColorFormatter):
         name, task_id = current_task_names()
         values = record.__dict__
         values.setdefault("task_name", name)
-        values.setdefault("task_id", on_one_line(task_id))
+        values.setdefault("task_id", escape_controls(task_id))
         return super().format(record)
 
 
@@ -130,10 +145,12 @@ class JsonFormatter(logging.Formatter):
             line["stack"] = record.stack_info
 
         try:
-            return self._encode(line).decode()
+            text = self._encode(line).decode()
         except (ValueError, TypeError, RecursionError, OverflowError):
             # Non-string keys, surrogates or cycles: fall back to a string for every value.
-            return self._encode({key: _plain(value) for key, value in line.items()}).decode()
+            text = self._encode({key: _plain(value) for key, value in line.items()}).decode()
+        # JSON has escaped the control characters of ASCII, but no others.
+        return text if text.isascii() else escape_controls(text)
 
 
 def _plain(value: object) -> str:

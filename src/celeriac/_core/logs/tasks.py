@@ -10,7 +10,6 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from celeriac._core.logs.format import on_one_line
 from celeriac._core.logs.setup import write_info
 from celeriac._core.model import states
 from celeriac._core.model.calls.call import RequestFields, RequestLabels
@@ -20,6 +19,7 @@ from celeriac._core.model.message import Head, Message
 from celeriac._core.model.runs.context import Run
 from celeriac._core.model.runs.run import Outcome, Runnable
 from celeriac._core.rules.retry import missed_by_name
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac._core.wire.exceptions import format_exception, shown_error
 from celeriac._core.wire.saferepr import saferepr
 
@@ -92,7 +92,9 @@ def task_received(*heads: Head) -> None:
     """Log that this node received these task messages."""
     if not heads or not received_logger.isEnabledFor(logging.INFO):
         return
-    lines = [LOG_RECEIVED % {"name": on_one_line(one.shadow or one.task), "id": on_one_line(one.id)} for one in heads]
+    lines = [
+        LOG_RECEIVED % {"name": escape_controls(one.shadow or one.task), "id": escape_controls(one.id)} for one in heads
+    ]
     try:
         if write_info(received_logger, "task.received", *lines):
             return
@@ -241,7 +243,7 @@ def message_postponed(message_id: str, task: str, error: BaseException) -> None:
 
 def call_unfit(fields: RequestFields, problem: str) -> None:
     """Log that a task's function has refused the arguments of a call."""
-    _write(logging.WARNING, "task.unfit", LOG_UNFIT, _data(fields, reason=on_one_line(problem)))
+    _write(logging.WARNING, "task.unfit", LOG_UNFIT, _data(fields, reason=escape_controls(problem)))
 
 
 def commit_found(task_id: str, task: str) -> None:
@@ -332,11 +334,15 @@ def _write(level: int, action: str, text: str, data: Mapping[str, Any], error: B
     try:
         shown = data
         if not (data["id"].isprintable() and data["name"].isprintable()):
-            shown = {**data, "id": on_one_line(data["id"]), "name": on_one_line(data["name"])}
-        is_plain_info = level == logging.INFO and error is None
-        # `write_info` writes the line without a `LogRecord`, and returns False if something may need the record.
-        if is_plain_info and write_info(target, action, text % shown):
-            return
+            shown = {**data, "id": escape_controls(data["id"]), "name": escape_controls(data["name"])}
+
+        if level == logging.INFO and error is None:
+            line = text % shown
+            # Only the formatter escapes a line. In the most frequent one, all but the value is checked already.
+            unchecked = data["return_value"] if text is LOG_SUCCESS else line
+            # `write_info` writes the line without a `LogRecord`, and returns False if something may need the record.
+            if unchecked.isprintable() and write_info(target, action, line):
+                return
 
         # `Logger.log` would search the stack for its caller, which is always this function.
         exc_info = None if error is None else (type(error), error, error.__traceback__)

@@ -11,9 +11,9 @@ from urllib.parse import SplitResult, unquote, urlsplit
 import msgspec
 from msgspec import Struct
 
-from celeriac._core.logs.format import on_one_line
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.runtime.mail import MailOptions, mail_options, send_mail
+from celeriac._core.runtime.plain_text import escape_controls
 
 _SUBJECT_CHARS_MAX = 200
 _WEBHOOK_TIMEOUT_S = 10.0
@@ -68,7 +68,7 @@ class _Mail(WarningChannel):
         self.address = ",".join(sorted(options.to))
 
     def send(self, announcement: Announcement) -> None:
-        send_mail(self._options, on_one_line(announcement.text)[:_SUBJECT_CHARS_MAX], announcement.text)
+        send_mail(self._options, escape_controls(announcement.text)[:_SUBJECT_CHARS_MAX], announcement.text)
 
 
 class _Webhook(WarningChannel):

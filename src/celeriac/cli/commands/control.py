@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from celeriac._core.control.commands import Command, EndsWithWorker, check_can_send
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.failure import (
     EXIT_CONFIG,
     EXIT_FAILED,
@@ -106,8 +107,12 @@ def _print_replies(invocation: Invocation, received: NodeReplies, remote: Remote
     else:
         for node, answer in received.answers.items():
             error = error_of(answer)
-            text = click.style(f"error: {error}", fg="red") if error else _reply_text(answer)
-            click.echo(f"{click.style(node, bold=True)}: {text}")
+            text = (
+                click.style(f"error: {escape_controls(error)}", fg="red")
+                if error
+                else escape_controls(str(_reply_text(answer)))
+            )
+            click.echo(f"{click.style(escape_controls(node), bold=True)}: {text}")
 
 
 def _reply_text(answer: Any) -> Any:

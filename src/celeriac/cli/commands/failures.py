@@ -8,13 +8,14 @@ import click
 from msgspec.structs import asdict
 
 from celeriac._core.model.stores.failures import FailureTotals
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.admin import open_operations, report_missing_database
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, run_bulk, warn_of_unreadable
 from celeriac.cli.command import CliCommand, CliGroup, json_option
 from celeriac.cli.failure_options import filter_options, selected_failures, selection_options
 from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.cli.output.text import counted, without_controls
+from celeriac.cli.output.text import counted
 from celeriac.operations import FailureFilter, Operations
 
 _EPILOG = """
@@ -96,7 +97,7 @@ def list_tasks(invocation: Invocation, /, wanted: FailureFilter, limit: int, wan
     if wants_json:
         click.echo(as_data.dump([as_data.dead_letter_to_dict(each) for each in page.tasks]))
     elif wants_ids:
-        click.echo("".join(f"{without_controls(each.message.id)}\n" for each in page.tasks), nl=False)
+        click.echo("".join(f"{escape_controls(each.message.id)}\n" for each in page.tasks), nl=False)
     elif not page.tasks:
         click.echo("No matching failures.")
     else:

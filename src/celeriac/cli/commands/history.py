@@ -10,6 +10,7 @@ import click
 import msgspec
 
 from celeriac._core.monitoring.history import RunPage, TaskRun
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import paging_options, print_history_hint, print_next_page, read_pages
 from celeriac.cli.bulk import warn_of_unreadable
@@ -124,7 +125,8 @@ def _show(invocation: Invocation, runs: Sequence[TaskRun], *, is_full: bool) -> 
         ended = datetime.fromtimestamp(run.ended_at).astimezone().strftime("%Y-%m-%d %H:%M:%S")
         call = one_line(run.name + run.args + ("" if run.kwargs in {"", "{}"} else f" {run.kwargs}"), chars_max)
         click.echo(
-            f"{ended}  {click.style(run.id, bold=True)}  {state_word(run.state)}  {call}", color=invocation.color
+            f"{ended}  {click.style(escape_controls(run.id), bold=True)}  {state_word(run.state)}  {call}",
+            color=invocation.color,
         )
 
         runtime = [] if run.runtime_s is None else [f"{run.runtime_s:.3f} s"]

@@ -10,6 +10,7 @@ from msgspec import to_builtins
 
 from celeriac._core.control.commands import Command
 from celeriac._core.model.errors import NotFound
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_FAILED, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output import as_data
@@ -101,7 +102,7 @@ def _stack(app: Celeriac, task_id: str, remote: RemoteOptions) -> int:
 def _show(invocation: Invocation, command: Command, received: NodeReplies) -> None:
     failed = {node: error for node, answer in received.answers.items() if (error := error_of(answer))}
     for node, error in failed.items():
-        click.echo(f"{node}: {click.style('error', fg='red')}: {error}", err=True)
+        click.echo(f"{escape_controls(node)}: {click.style('error', fg='red')}: {escape_controls(error)}", err=True)
 
     answers = {node: answer for node, answer in received.answers.items() if node not in failed}
     if command.name in _TASKS:
@@ -116,11 +117,11 @@ def _show(invocation: Invocation, command: Command, received: NodeReplies) -> No
     for node, answer in answers.items():
         text = answer.get("ok") if isinstance(answer, dict) and set(answer) == {"ok"} else None
         if text is not None and "\n" not in str(text):
-            click.echo(f"{click.style(node, bold=True)}: {text}")
+            click.echo(f"{click.style(escape_controls(node), bold=True)}: {escape_controls(str(text))}")
             continue
-        click.echo(f"{click.style(node, bold=True)}:")
+        click.echo(f"{click.style(escape_controls(node), bold=True)}:")
         for line in _lines(answer if text is None else str(text)):
-            click.echo(f"  {line}")
+            click.echo(f"  {escape_controls(line)}")
 
 
 def _show_tasks(invocation: Invocation, command: Command, answers: dict[str, Any]) -> None:

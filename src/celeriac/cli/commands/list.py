@@ -6,6 +6,7 @@ from contextlib import closing
 
 import click
 
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.command import CliCommand
 from celeriac.cli.invocation import Invocation, load_app
 
@@ -31,5 +32,5 @@ def list(invocation: Invocation, /) -> int:  # noqa: A001 - a command has the na
             click.echo("This broker cannot list its bindings; these are the ones that the app declares.", err=True)
     rows = [(each.queue, each.exchange, each.routing_key) for each in bindings]
     for queue, exchange_name, routing_key in (("Queue", "Exchange", "Routing Key"), ("-" * 16,) * 3, *rows):
-        click.echo(f"{queue:<28} {exchange_name:<28} {routing_key}")
+        click.echo(escape_controls(f"{queue:<28} {exchange_name:<28} {routing_key}"))
     return 0

@@ -12,6 +12,7 @@ import click
 import msgspec
 from msgspec import Struct
 
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.command import CliCommand
 
 _EPILOG = """
@@ -118,7 +119,7 @@ def stats(files: Sequence[str]) -> None:
     click.echo(f"Task completed: {len(tasks) - sum(events[event] for event in _UNFINISHED)}")
     click.echo("Tasks\n=====")
     for name, count in Counter(name for name, _ in tasks).most_common():
-        click.echo(f"{name}: {count}")
+        click.echo(escape_controls(f"{name}: {count}"))
 
 
 @logtool.command(cls=CliCommand)
@@ -127,7 +128,7 @@ def errors(files: Sequence[str]) -> None:
     """Print one line for each task that raised an exception."""
     for entry in _entries(files):
         if entry.event in _ERRORS:
-            click.echo(entry.line)
+            click.echo(escape_controls(entry.line))
 
 
 @logtool.command(cls=CliCommand)
@@ -136,7 +137,7 @@ def traces(files: Sequence[str]) -> None:
     """Print the records that have a traceback."""
     for entry in _entries(files):
         if any("Traceback (most recent call last)" in line for line in entry.more):
-            click.echo("\n".join((entry.line, *entry.more)))
+            click.echo(escape_controls("\n".join((entry.line, *entry.more)), keeps_lines=True))
 
 
 @logtool.command(cls=CliCommand)
@@ -145,7 +146,7 @@ def incomplete(files: Sequence[str]) -> None:
     """List the tasks that were received but have no outcome in the log."""
     for task_id, (name, event) in _last_events(files).items():
         if event in _UNFINISHED:
-            click.echo(f"Did not complete: {name}[{task_id}]")
+            click.echo(escape_controls(f"Did not complete: {name}[{task_id}]"))
 
 
 @logtool.command(cls=CliCommand)
@@ -154,4 +155,4 @@ def debug(files: Sequence[str]) -> None:
     """Print the records that are not about the arrival or outcome of a task."""
     for entry in _entries(files):
         if not entry.event:
-            click.echo(entry.line)
+            click.echo(escape_controls(entry.line))

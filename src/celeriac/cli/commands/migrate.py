@@ -23,6 +23,7 @@ from msgspec.structs import asdict
 
 from celeriac._core.control.move_marks import refuse_marked
 from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.app.base import Celeriac
 from celeriac.app.migrate import Body, MigrationState, QueuedMessage, migrate_tasks
 from celeriac.cli.command import CliCommand, OverridableOption
@@ -264,4 +265,4 @@ def _hand_over(app: Celeriac, source: str, destination: str) -> None:
 
 
 def _show(state: MigrationState, body: Body, _message: QueuedMessage) -> None:
-    click.echo(f"Migrating task {state.count}/{state.strtotal}: {body['task']}[{body['id']}]")
+    click.echo(escape_controls(f"Migrating task {state.count}/{state.strtotal}: {body['task']}[{body['id']}]"))

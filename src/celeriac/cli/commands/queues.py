@@ -13,6 +13,7 @@ import click
 
 from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.errors import BackendError, ImproperlyConfigured
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations, report_missing_database
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
@@ -157,7 +158,7 @@ def peek(invocation: Invocation, /, queue: str, limit: int, force: bool, wants_j
         click.echo(as_data.dump([as_data.message_to_dict(one) for one in waiting]))
         return 0
     if not waiting:
-        click.echo(f"The queue {queue} is empty.")
+        click.echo(escape_controls(f"The queue {queue} is empty."))
         return 0
 
     from celeriac.cli.output.tables import make_display, show_waiting
@@ -194,7 +195,7 @@ def keys(invocation: Invocation, /, queue: str, limit: int, key: str | None, wan
 
 def _show_paused_keys(operations: Operations, queue: str) -> None:
     if paused := operations.queues.paused_keys(queue):
-        click.echo(f"Paused keys of {queue}: {', '.join(paused)}", err=True)
+        click.echo(escape_controls(f"Paused keys of {queue}: {', '.join(paused)}"), err=True)
 
 
 _waiting_options = stacked(
@@ -304,7 +305,7 @@ def count(
         click.echo("No matching tasks.")
 
     if found.arguments and by not in found.arguments:
-        click.echo(f"Arguments for --by: {', '.join(found.arguments)}", err=True)
+        click.echo(escape_controls(f"Arguments for --by: {', '.join(found.arguments)}"), err=True)
     if len(found.counts) > len(shown):
         click.echo(f"Showing the largest {limit} of {len(found.counts):,} (-n 0 shows all).", err=True)
     if found.is_sample:
@@ -499,7 +500,7 @@ def _warn_if_key_is_unused(operations: Operations, queue: str, key: str) -> None
 
     if warning:
         ending = "" if warning.endswith("?") else "."
-        click.echo(f"{warning[0].upper()}{warning[1:]}{ending}", err=True)
+        click.echo(escape_controls(f"{warning[0].upper()}{warning[1:]}{ending}"), err=True)
 
 
 def _set_tasks_paused(
@@ -529,7 +530,7 @@ def _set_tasks_paused(
         change(task)
         done = f"{'Paused' if is_paused else 'Resumed'} the task {task} in {scope}."
         unchanged = f"The task {task} was {'already' if is_paused else 'not'} paused."
-        click.echo(unchanged if is_paused == was_paused else done, err=wants_json)
+        click.echo(escape_controls(unchanged if is_paused == was_paused else done), err=wants_json)
 
     if has_resumed and (note := describe_return_of_calls(operations.servers.broker_facts())):
         notice(invocation, note)
@@ -545,7 +546,7 @@ def _show_paused_tasks(operations: Operations) -> None:
         click.echo(f"Warning: paused tasks are not shown, because the state store cannot be read: {error}", err=True)
         return
     if paused:
-        click.echo(f"Paused tasks: {', '.join(paused)}", err=True)
+        click.echo(escape_controls(f"Paused tasks: {', '.join(paused)}"), err=True)
 
 
 def _subject(queue: str, key: str | None) -> str:
@@ -554,9 +555,9 @@ def _subject(queue: str, key: str | None) -> str:
 
 def _report_pause(subject: str, *, is_paused: bool, has_changed: bool, wants_json: bool) -> None:
     if has_changed:
-        click.echo(f"{'Paused' if is_paused else 'Resumed'} {subject}.", err=wants_json)
+        click.echo(escape_controls(f"{'Paused' if is_paused else 'Resumed'} {subject}."), err=wants_json)
     else:
-        click.echo(f"No change: {subject} was {'already' if is_paused else 'not'} paused.", err=True)
+        click.echo(escape_controls(f"No change: {subject} was {'already' if is_paused else 'not'} paused."), err=True)
 
 
 def _dump_pauses(names: Sequence[str], key: str | None, *, is_paused: bool) -> None:
@@ -571,6 +572,6 @@ def _warn_if_unknown(operations: Operations, queue: str) -> bool:
     except NotFound:
         known = [depth.queue for depth in operations.queues.list()]
         there = f" Known queues: {', '.join(known)}." if known else ""
-        click.echo(f"Nothing was ever sent to a queue {queue!r}.{there}", err=True)
+        click.echo(escape_controls(f"Nothing was ever sent to a queue {queue!r}.{there}"), err=True)
         return True
     return False

@@ -14,6 +14,7 @@ from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.errors import TimeoutError as ResultTimeoutError
 from celeriac._core.model.runs.progress import Progress, progress_of
 from celeriac._core.model.states import PENDING, READY_STATES
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.admin import open_operations
 from celeriac.cli.command import OverridableCommand, ignored_option
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
@@ -27,7 +28,6 @@ from celeriac.cli.output.outcome import (
     read_result,
     reason_for_delay,
 )
-from celeriac.cli.output.text import without_controls
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -121,12 +121,13 @@ def _follow(handle: AsyncResult[Any], wait_s: float | None, wants_json: bool) ->
         # In a pipe, a bar replaces the value only if the value holds nothing but the progress.
         if progress is not None and (redraws or value == progress.as_meta()):
             line = f"{time.strftime('%H:%M:%S')}  {state}  {format_progress(progress)}"
+        line = escape_controls(line)
 
         clear = _CLEAR_LINE if has_bar else ""
         has_bar = redraws and progress is not None
         if has_bar:
             line = line[: shutil.get_terminal_size().columns - 1]  # a wrapped line could not be redrawn
-        click.echo(clear + without_controls(line), err=True, nl=not has_bar, color=redraws)
+        click.echo(clear + line, err=True, nl=not has_bar, color=redraws)
 
     def on_message(meta: dict[str, Any]) -> None:
         nonlocal last_state
@@ -168,12 +169,12 @@ def _explain_dead_letter(app: Celeriac, answer: ResultSnapshot) -> None:
 
     if dead_letter is None:
         if reason := reason_for_delay(app.AsyncResult(answer.id)):
-            click.echo(reason, err=True)
+            click.echo(escape_controls(reason), err=True)
         return
 
     state = "parked" if dead_letter.parked else "a dead letter"
     click.echo(
-        without_controls(f"The task is {state} in the queue {dead_letter.message.queue}: {dead_letter.reason}"),
+        escape_controls(f"The task is {state} in the queue {dead_letter.message.queue}: {dead_letter.reason}"),
         err=True,
     )
     click.echo(f"Retry it with: {suggest_command(f'retry {answer.id}')}", err=True)

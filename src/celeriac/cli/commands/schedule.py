@@ -17,6 +17,7 @@ from msgspec.structs import asdict
 
 from celeriac._core.model.times.iso import moment_at, parse_iso
 from celeriac._core.rules.options import with_reprs
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.beat import EntryInfo, EntryNotFound, InvalidEntry, Schedules
 from celeriac.cli import params as cli_params
@@ -347,4 +348,6 @@ def _show(invocation: Invocation, infos: Sequence[EntryInfo]) -> None:
 
     for info in infos:
         if info.error:
-            click.echo(f"{'Not scheduled' if info.entry is None else 'Ignored'}: {info.error}", err=True)
+            click.echo(
+                f"{'Not scheduled' if info.entry is None else 'Ignored'}: {escape_controls(str(info.error))}", err=True
+            )

@@ -11,6 +11,7 @@ import msgspec
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.ids import new_seed
 from celeriac._core.monitoring.warning_channels import Announcement, warning_channels
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_FAILED, CommandError
 from celeriac.cli.find_app import cwd_in_path
@@ -88,7 +89,7 @@ def status(
     if wants_warnings:
         with cwd_in_path():
             warnings = app._celeriac.operations.health.warnings(timeout_s=remote.wait_s)
-        text = "\n".join(each.text for each in warnings) or "No warnings."
+        text = "\n".join(escape_controls(each.text) for each in warnings) or "No warnings."
         click.echo(as_data.dump(msgspec.to_builtins(warnings)) if remote.wants_json else text)
         return EXIT_FAILED if warnings else 0
     if dismiss:
@@ -139,7 +140,7 @@ def _warn(invocation: Invocation, app: Celeriac, remote: RemoteOptions) -> None:
         with cwd_in_path():
             if servers.broker_facts().shared and servers.missing_database() is None:
                 for warning in app._celeriac.operations.health.warnings(timeout_s=remote.wait_s):
-                    click.echo(f"Warning: {warning.text}", err=True)
+                    click.echo(escape_controls(f"Warning: {warning.text}"), err=True)
                 _print_kept_failures(app)
     except CeleriacError as error:  # the exit code is about the nodes alone
         click.echo(f"Warning: Not everything could be checked: {error}", err=True)

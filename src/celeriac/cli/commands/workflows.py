@@ -9,6 +9,7 @@ import msgspec
 
 from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.states import PENDING, REVOKED
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.admin import print_history_hint
 from celeriac.cli.bulk import warn_of_unreadable
 from celeriac.cli.command import CliCommand, json_option, limit_option
@@ -248,7 +249,7 @@ def _show_graph(invocation: Invocation, graph: WorkflowGraph) -> None:
     if graph.canvas_name:
         title = _title_of(graph.canvas_name, graph.canvas_arguments)
     size = counted(graph.size, "task") if graph.is_size_exact else f"at least {counted(graph.size, 'task')}"
-    click.echo(f"{title}: a workflow of {size}{'' if graph.is_complete else ', not all shown'}")
+    click.echo(f"{escape_controls(title)}: a workflow of {size}{'' if graph.is_complete else ', not all shown'}")
 
     rows = table(("step", True), ("id", False), ("task", False), ("state", False))
     failed = {step.id for step in graph.failed}
@@ -263,7 +264,7 @@ def _show_graph(invocation: Invocation, graph: WorkflowGraph) -> None:
 
     for step in graph.failed:
         click.secho(
-            f"{_describe(step)}{'' if step.can_retry else ' (its message was not kept)'}",
+            f"{escape_controls(_describe(step))}{'' if step.can_retry else ' (its message was not kept)'}",
             fg="red",
             color=invocation.color,
         )

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import asdict
 
 from celeriac._core.model.times.iso import moment_at
+from celeriac._core.runtime.plain_text import escape_controls
 
 if TYPE_CHECKING:
     from celeriac.operations import DeadTask, FailureGroup, QueueKey, QueueStats, WaitingTask
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 def dump(value: Any, *, indent: int | None = 2) -> str:
     """Format a value as one document of standard JSON (RFC 8259): NaN and infinity as null, other objects by `repr`."""
     plain = json.loads(json.dumps(value, default=repr), parse_constant=lambda _name: None)
-    return json.dumps(plain, ensure_ascii=False, indent=indent)
+    return escape_controls(json.dumps(plain, ensure_ascii=False, indent=indent), keeps_lines=True)
 
 
 def queue_to_dict(stats: QueueStats) -> dict[str, Any]:

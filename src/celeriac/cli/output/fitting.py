@@ -13,7 +13,9 @@ from typing import Any
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderResult
 from rich.table import Column, Table
-from rich.text import Text
+from rich.text import Span, Text
+
+from celeriac._core.runtime.plain_text import escape_controls
 
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _TASK_NAME = re.compile(r"[^\s({\[]*")
@@ -26,9 +28,9 @@ class UncroppedConsole(Console):
     """A console that leaves a line which is too long to the terminal, where it can still be copied whole."""
 
     def print(self, *objects: Any, **options: Any) -> None:
-        """Print as `Console.print` does, without cropping."""
+        """Print as `Console.print` does, without cropping, and with control characters other than line breaks escaped."""
         options.setdefault("crop", False)
-        super().print(*objects, **options)
+        super().print(*(_escaped(each, keeps_lines=True) for each in objects), **options)
 
 
 class FittedTable(Table):
@@ -37,6 +39,10 @@ class FittedTable(Table):
     Numbers, the cells of a column whose title is or ends in ``id``, and cells that are a UUID keep their width. The
     names in a ``task`` column lose their beginning, because their end is what differs.
     """
+
+    def add_row(self, *cells: Any, **options: Any) -> None:
+        """Add a row. Control characters in its cells are escaped, also line breaks, which could forge a row."""
+        super().add_row(*(_escaped(cell, keeps_lines=False) for cell in cells), **options)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         cells: list[list[Any]] = [
@@ -65,6 +71,21 @@ class FittedTable(Table):
                         cell = _cut_name(cell, max(width - indent, _TASK_CHARS_MIN))
                     title = (f"{column.header!s:{indent}}", "bold")
                     yield Text.assemble(title, cell, style=row.style or "", no_wrap=True, overflow="ignore")
+
+
+def _escaped(item: Any, *, keeps_lines: bool) -> Any:
+    """Return a string or a `Text` with its control characters escaped, and anything else as it is."""
+    if isinstance(item, str):
+        return escape_controls(item, keeps_lines=keeps_lines)
+    if not isinstance(item, Text) or item.plain.isprintable():
+        return item
+
+    def moved(offset: int) -> int:
+        return len(escape_controls(item.plain[:offset], keeps_lines=keeps_lines))
+
+    escaped = item.blank_copy(escape_controls(item.plain, keeps_lines=keeps_lines))
+    escaped.spans = [Span(moved(span.start), moved(span.end), span.style) for span in item.spans]
+    return escaped
 
 
 def _is_task(column: Column) -> bool:

@@ -12,10 +12,11 @@ from msgspec import Struct
 from celeriac._core.model.errors import TimeoutError as ResultTimeoutError
 from celeriac._core.model.runs.progress import Progress
 from celeriac._core.model.states import PENDING, READY_STATES, SUCCESS
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET
 from celeriac.cli.invocation import suggest_command
 from celeriac.cli.output.as_data import dump
-from celeriac.cli.output.text import without_controls
+from celeriac.cli.output.text import one_line
 from celeriac.result.diagnosis import Diagnosis
 
 if TYPE_CHECKING:
@@ -65,20 +66,22 @@ def reason_for_delay(result: AsyncResult[Any]) -> str:
     """Return a sentence that says why the task has no result yet, or an empty string if that is not known."""
     # Calling a `Diagnosis` waits at most the given time for the reason, which is a clause such as "it is delayed".
     reason = Diagnosis(result.app, (result.id,), destination=result.destination)(_DIAGNOSIS_WAIT_S)
-    return reason and without_controls(f"{reason[0].upper()}{reason[1:]}.")
+    return reason and escape_controls(f"{reason[0].upper()}{reason[1:]}.")
 
 
 def print_result(answer: ResultSnapshot, with_traceback: bool) -> None:
     """Print the result as text: a value or a traceback to standard output, everything else to standard error."""
     if answer.state == SUCCESS:
-        click.echo(without_controls(answer.value if isinstance(answer.value, str) else repr(answer.value)))
+        click.echo(
+            escape_controls(answer.value if isinstance(answer.value, str) else repr(answer.value), keeps_lines=True)
+        )
         return
     if with_traceback and answer.traceback:
-        click.echo(without_controls(answer.traceback.rstrip("\n")))
+        click.echo(escape_controls(answer.traceback.rstrip("\n"), keeps_lines=True))
     if answer.state not in READY_STATES:
-        click.echo(without_controls(_format_not_ready(answer)), err=True)
+        click.echo(escape_controls(_format_not_ready(answer), keeps_lines=True), err=True)
         return
-    click.echo(without_controls(f"{answer.state}: {_format_error(answer.value)}"), err=True)
+    click.echo(escape_controls(f"{answer.state}: {_format_error(answer.value)}"), err=True)
     if answer.traceback and not with_traceback:
         click.echo(f"To see the traceback: {suggest_command(f'result {answer.id} --traceback')}", err=True)
 
@@ -99,7 +102,7 @@ def format_state(state: str, value: Any) -> str:
 
 def format_progress(progress: Progress) -> str:
     """Format progress as one line, with a bar if the total is known: ``[#####---------------]  25%  1/4  Reading``."""
-    message = "".join(char if char.isprintable() else " " for char in progress.message)
+    message = one_line(progress.message, len(progress.message))
     if progress.percent is None:
         return f"{progress.done:.12g}  {message}".rstrip()
     bar = "#" * int(progress.percent * _BAR_CHARS / 100)

@@ -13,9 +13,10 @@ from rich.table import Table
 from rich.text import Text
 
 from celeriac._core.model.stores.requirements import Resource
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
-from celeriac.cli.output.text import counted, in_clauses, one_line, without_controls
+from celeriac.cli.output.text import counted, in_clauses, one_line
 from celeriac.operations import DeadTask, FailureGroup, QueueKey, QueueStats, TaskMessage, WaitingTask
 from celeriac.operations.state_words import SCHEDULED, state_word
 from celeriac.operations.waiting.queues import state_of_waiting
@@ -123,17 +124,14 @@ def show_counts(
     """Print how many tasks have each value."""
     rows = table((title, False), ("tasks", True), ("share", True))
     for value, number in counts:
-        if value is None:
-            shown = Text("(not given)", style="dim")
-        else:
-            shown = Text(value if value.isprintable() else repr(value))
+        shown = Text("(not given)", style="dim") if value is None else Text(value)
         rows.add_row(shown, f"{'~' * is_sample}{number:,}", f"{number / total:.1%}")
     display.console.print(rows)
 
 
 def shorten(name: str) -> str:
     """Shorten a name to fit a column."""
-    return without_controls(name if len(name) <= _NAME_MAX else f"{name[: _NAME_MAX - 3]}...")
+    return escape_controls(name if len(name) <= _NAME_MAX else f"{name[: _NAME_MAX - 3]}...")
 
 
 def show_waiting(display: Display, waiting: Sequence[WaitingTask]) -> None:
@@ -171,7 +169,7 @@ def _call(message: TaskMessage) -> str:
     text = message.arguments
     if len(text) > _ARGUMENTS_MAX:
         text = f"{text[:_ARGUMENTS_MAX]}..."
-    return without_controls(f"{message.task}{text}")
+    return escape_controls(f"{message.task}{text}")
 
 
 def _state(one: WaitingTask, now: float) -> str:
@@ -207,7 +205,9 @@ def show_failure_groups(display: Display, groups: Iterable[FailureGroup]) -> Non
     for group in groups:
         error = group.error
         first, last = (format_duration(display.now - at) for at in (group.first_at, group.last_at))
-        text = Text.assemble((f"{group.count:>7,}  {'various errors, such as ' * group.is_mixed}{group.task}", "bold"))
+        text = Text.assemble(
+            (f"{group.count:>7,}  {'various errors, such as ' * group.is_mixed}{escape_controls(group.task)}", "bold")
+        )
         text.append(f"  group {group.id}", style="dim")
         if not group.failed:
             text.append(", parked" if group.parked else ", dead letters", style="dim")
@@ -217,9 +217,9 @@ def show_failure_groups(display: Display, groups: Iterable[FailureGroup]) -> Non
         raised = in_clauses(one_line(raised, _ERROR_CHARS_MAX), indent=" " * 11)
         for line, style in (
             (raised, "red"),
-            (error.line and f"at {error.line}", ""),
+            (error.line and f"at {escape_controls(error.line)}", ""),
             ("" if error.origin is None else f"in a called task, e.g. {one_line(error.origin.text)}", ""),
-            (f"first {first} ago, last {last} ago{on_worker}, e.g. {group.example_id}", "dim"),
+            (f"first {first} ago, last {last} ago{on_worker}, e.g. {escape_controls(group.example_id)}", "dim"),
         ):
             text.append(line and f"\n{'':9}{line}", style=style)
         display.console.print(text, soft_wrap=True, end="\n\n")

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 
-_CONTROLS = re.compile(r"(?!\t|\r?\n)[\x00-\x1f\x7f-\x9f]")
+from celeriac._core.runtime.plain_text import escape_controls
+
+_WHITE_SPACE = re.compile(r"\s")
 _CLAUSE_END = re.compile(r"(?<=[.;]) ")
 _LINE_CHARS_MAX = 200
 
@@ -15,14 +17,9 @@ def counted(count: int, noun: str, plural: str = "") -> str:
 
 
 def one_line(text: str, chars_max: int = 300) -> str:
-    """Return the start of task data as one line, without the characters that control a terminal."""
-    shown = "".join(each if each.isprintable() else " " for each in text[:chars_max])
+    """Return the start of task data as one line: line breaks become spaces, and other controls are escaped."""
+    shown = escape_controls(_WHITE_SPACE.sub(" ", text[:chars_max]))
     return shown if len(text) <= chars_max else f"{shown}..."
-
-
-def without_controls(text: str) -> str:
-    """Return task data in full, with its lines and tabs, but without the other characters that control a terminal."""
-    return _CONTROLS.sub(" ", text)
 
 
 def in_clauses(text: str, indent: str) -> str:

@@ -20,11 +20,11 @@ from msgspec import Struct
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.engine.state import InFlightJob
 from celeriac._core.execution.failures import exception_of
-from celeriac._core.logs.format import on_one_line
 from celeriac._core.model.message import Bury, Delivery, Head, Requeue
 from celeriac._core.model.runs.run import OutcomeSummary, Runnable
 from celeriac._core.model.states import FAILURE
 from celeriac._core.runtime.mail import failure_mail_options, send_mail
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac._core.runtime.throttle import LogThrottle
 from celeriac._core.wire.ipc import DoneFrame
 from celeriac._core.wire.saferepr import saferepr
@@ -151,7 +151,7 @@ class FailureMailer(NodeObserver):
         """Return the subject and the body. The task's arguments are left out, because any of them may be secret."""
         head = report.head
         error = hide_secrets(report.error, self._secrets)
-        subject = on_one_line(f"[{self._hostname}] Task {head.task} failed: {error}")[:_SUBJECT_CHARS_MAX]
+        subject = escape_controls(f"[{self._hostname}] Task {head.task} failed: {error}")[:_SUBJECT_CHARS_MAX]
         parts = [
             f"Task:    {head.task}\nId:      {head.id}\nRetries: {head.retries}\nWorker:  {self._hostname}\nError:   {error}",
             hide_secrets(report.traceback, self._secrets).rstrip(),
@@ -170,4 +170,4 @@ def make_mailer(config: WorkerConfig, app: WorkerApp, tasks: Mapping[str, Runnab
 
 def _log_not_sent(head: Head, reason: str) -> None:
     text = "The mail about the failure of task %s[%s] was not sent: %s"
-    log.error(text, on_one_line(head.task), on_one_line(head.id), reason, extra={"action": "mail_not_sent"})
+    log.error(text, escape_controls(head.task), escape_controls(head.id), reason, extra={"action": "mail_not_sent"})

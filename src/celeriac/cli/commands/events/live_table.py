@@ -12,6 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, STARTED, SUCCESS
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.commands.events.keys import KeyCommands, reading_keys
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.tables import count, format_duration, make_display, shorten, table
@@ -30,10 +31,10 @@ def live(invocation: Invocation, state: State, freq_s: float, keys: KeyCommands)
 
     def draw() -> Group:
         rows_max = max(1, console.height - len(state.workers) - _AROUND)
-        footer = Text(_printable(keys.footer()))
+        footer = Text(escape_controls(keys.footer(), keeps_lines=True))
         details = keys.details()
         if details is not None:
-            lines = Text(_printable(details)).wrap(console, console.width)
+            lines = Text(escape_controls(details, keeps_lines=True)).wrap(console, console.width)
             # Keep the title and the end, where a traceback says the most.
             return Group(*lines[:2], *lines[2:][-max(1, console.height - 4) :], Text(), footer)
 
@@ -48,11 +49,6 @@ def live(invocation: Invocation, state: State, freq_s: float, keys: KeyCommands)
     screen = Live(console=console, screen=True, refresh_per_second=1 / freq_s, get_renderable=draw)
     with screen, reading_keys(on_key):
         yield
-
-
-def _printable(text: str) -> str:
-    """Escape control characters other than line breaks, so that task data cannot command the terminal."""
-    return "".join(char if char.isprintable() or char == "\n" else ascii(char)[1:-1] for char in text)
 
 
 def _workers(state: State) -> Table:
