@@ -1,7 +1,7 @@
 """The checks with which a sender refuses a call that would not run as its options ask.
 
-They concern times without a zone, the times of a debounced call, and ids that the program has chosen
-(`celeriac._client.chosen_ids`, `celeriac._features.durable.used_ids`).
+They concern times without a zone, the nesting of callbacks, the times of a debounced call, and ids that the program has
+chosen (`celeriac._client.chosen_ids`, `celeriac._features.durable.used_ids`).
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from celeriac._client.overrides import is_relayed
 from celeriac._client.producer import MessageProducer
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.resolved import ResolvedOptions
+from celeriac._client.send_limits import check_nesting_of_links
 from celeriac._core.model.marks.ticks import TICK_HEADER
 from celeriac._core.model.runs.context import is_in_dry_run, peek_run
 from celeriac._core.rules.naive_times import MAY_HAVE_TIMES, refuse_naive_times
@@ -32,6 +33,8 @@ def check_options(
     """Raise the error of a call that is refused. Otherwise return what `_check_id` does, or an empty string."""
     if not MAY_HAVE_TIMES.isdisjoint(options):
         check_zones(app, options)
+    if "link" in options or "link_error" in options:
+        check_nesting_of_links(app, options)
     if resolved.is_stamped and task is not None:
         _check_debounced(task, options)
 

@@ -26,6 +26,7 @@ from celeriac._client.other_brokers import BROKER_CHOICES, broker_choice, check_
 from celeriac._client.overrides import with_signatures
 from celeriac._client.producer import BatchBlock
 from celeriac._client.protocols import AppLike
+from celeriac._client.send_limits import check_chord_sizes, check_nesting
 from celeriac._core.execution.chords import header_of
 from celeriac._core.model.errors import CeleriacWarning, EncodeError
 from celeriac._core.model.ids import as_text
@@ -277,6 +278,8 @@ def _prepare_workflow(
     # The caller's serializer must not replace the encryption of the workflow's messages.
     if "serializer" in options and has_encrypted_task(app, (frozen,)):
         options = without(options, "serializer")
+    if has_chords:
+        check_chord_sizes(app, frozen, options)
 
     actions = starts(frozen, tuple(args), kwargs, options=options and without(options, *WORKFLOW_OPTIONS))
     sends, headers = split_start_actions(app, share_chords(app, actions) if has_chords else actions)
@@ -408,9 +411,12 @@ def validate_and_freeze(
         linked = dump_workflow(app, linked)
         if has_encrypted_task(app, (linked,)):
             linked = as_encrypted(linked)
-        return freeze(linked, ids, options.get("task_id"), app._celeriac.result_consumer.address()), has_chords
+        frozen = freeze(linked, ids, options.get("task_id"), app._celeriac.result_consumer.address())
     except RecursionError:
         raise EncodeError(E_NESTED) from None
+
+    check_nesting(app, (frozen,))  # only now, because freezing flattens a group in a group
+    return frozen, has_chords
 
 
 def without(options: Mapping[str, Any], *names: str) -> dict[str, Any]:

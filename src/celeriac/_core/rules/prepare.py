@@ -82,6 +82,8 @@ class SendDefaults(Struct, frozen=True, dict=True):
     origin: str = ""
     reply_to: str = ""
     body_bytes_max: int | None = None
+    send_bytes_max: float = float("inf")
+    """The size above which a sender refuses a new call (`task_send_bytes_max`)."""
     routing: Routing | None = None
     """The `Destination.routing` of a call without options."""
     exchange: str = ""
