@@ -26,7 +26,7 @@ def test_no_second_queue_or_task_of_the_same_look_is_made(url):
         assert main(["-b", url, "queues", "pause", " slow"]) == 0
 
         assert [depth.queue for depth in app.operations.queues.list() if depth.paused] == ["slow"]
-        assert [message.name for message in app.operations.queues.peek("slow")] == ["mail", "mail"]
+        assert [task.message.name for task in app.operations.queues.peek("slow")] == ["mail", "mail"]
 
 
 def test_a_name_of_only_spaces_is_refused(url, capsys):
