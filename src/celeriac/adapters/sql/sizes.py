@@ -21,7 +21,7 @@ def within_bytes(query: Any, *columns: str) -> sa.Select[Any]:
     `query` must have the column `SIZE`. A window without an order of its own keeps that of `query`.
     """
     rows = query.subquery("sized")
-    bytes_before = sa.literal_column("sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size").label("bytes_before")
-    summed = sa.select(*(rows.c[name] for name in columns), bytes_before).subquery("summed")
+    bytes_before = sa.literal_column("sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size", sa.Integer)
+    summed = sa.select(*(rows.c[name] for name in columns), bytes_before.label("bytes_before")).subquery("summed")
     fits = summed.c.bytes_before < sa.literal_column(str(REQUEST_BYTES_MAX))
     return sa.select(*(summed.c[name] for name in columns)).where(fits)
