@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from celeriac._core.model.errors import BackendRejected, CeleriacError
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.states import SUCCESS
+from celeriac.adapters.base.listener import MailboxWatch
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
-from celeriac.adapters.sqlite.listener import SqliteWatch
 from conformance.mutants import Waits, caught_by
 
 
@@ -199,7 +199,7 @@ def watching(*tests):
 
     def plant(watch):
         def make(self):
-            return watch(self._handle.store.result_listener)
+            return watch(self._handle.store.mailbox)
 
         name = f"Has{watch.__name__}"
         globals()[name] = caught_by(*tests)(type(name, (Waits,), {"watch": make, "__module__": __name__}))
@@ -208,12 +208,8 @@ def watching(*tests):
     return plant
 
 
-class Watch(SqliteWatch):
+class Watch(MailboxWatch):
     """A watch to be broken."""
-
-    def quietly_add(self, ids):
-        with self._result_listener.lock:
-            self._wanted.add(ids)
 
 
 @watching("test_a_closed_watch_ends_its_wait_and_closing_again_does_no_harm")
@@ -254,15 +250,16 @@ class AWatchThatRepeatsItself(Watch):
     def wait(self, wait_s):
         found = super().wait(wait_s)
         self.discard([record.id for record in found])
-        self.quietly_add([record.id for record in found])
+        self.add([record.id for record in found])
         return found
 
 
 @watching("test_a_watch_reports_records_that_are_already_stored")
 class AWatchOfChangesOnly(Watch):
     def add(self, ids):
-        self.discard([record.id for record in self._result_listener.read(ids) if record is not None])
-        super().add([one for one, record in zip(ids, self._result_listener.read(ids), strict=True) if record is None])
+        super().add(ids)
+        with self._mailbox.lock:
+            self._wanted.pop_updates()
 
     def wait(self, wait_s):
         return super().wait(min(wait_s, 1.0))
@@ -285,7 +282,7 @@ class AWatchThatCuts(Watch):
 @watching("test_several_watches_and_waits_are_all_woken")
 class AWatchAlone(Watch):
     def wait(self, wait_s):
-        if self._result_listener._watches[0] is not self._wanted:
+        if self._mailbox._watches[0] is not self._wanted:
             time.sleep(min(wait_s, 1.0))
             return []
         return super().wait(wait_s)
@@ -293,8 +290,8 @@ class AWatchAlone(Watch):
 
 @watching("test_watches_leave_neither_descriptors_nor_threads_behind")
 class AWatchThatLeaks(Watch):
-    def __init__(self, listener):
-        super().__init__(listener)
+    def __init__(self, mailbox):
+        super().__init__(mailbox)
         self.leaked = os.dup(0)
 
 

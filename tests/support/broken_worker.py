@@ -30,9 +30,9 @@ def forgets_results() -> None:
     """Acknowledges a task without its result."""
     original = sqlite_settle.write_records
 
-    def write_records(conn: Any, records: Sequence[Record]) -> bool:
-        kept = _kept(records)
-        return not kept or original(conn, kept)
+    def write_records(conn: Any, records: Sequence[Record]) -> None:
+        if kept := _kept(records):
+            original(conn, kept)
 
     sqlite_settle.write_records = write_records
 

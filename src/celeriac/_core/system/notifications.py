@@ -17,6 +17,3 @@ is_abandoned = _side.is_abandoned
 is_bound = _side.is_bound
 is_private_dir = _side.is_private_dir
 user_runtime_dir = _side.user_runtime_dir
-
-DATAGRAMS_ARE_PRIVATE = _side.DATAGRAMS_ARE_PRIVATE
-"""Whether only this user can send to a `datagram_receiver`. Otherwise a datagram is no more than a hint."""

@@ -16,5 +16,5 @@ Terms
   is kept until its failed tasks are retried (`chords.py`).
 - The *address* of a broker is its URL without credentials (`identity.py`).
 - The *reader* is the one of a process's waiting threads that receives results on behalf of all (`listener.py`).
-- A *lookup* reads results from the store, in case their notifications were missed (`watch.py`).
+- A *lookup* reads results from the store, in case their notifications were missed (`celeriac._core.runtime.watch`).
 """

@@ -137,25 +137,28 @@ _READ_MANY = (
 _NUL = "\0"
 
 
-def write_records(conn: ClockedConnection, records: Sequence[Record]) -> bool:
-    """Store records, never replacing an unexpired SUCCESS. Return False if a record was skipped for that reason."""
+def write_records(conn: ClockedConnection, records: Sequence[Record]) -> None:
+    """Store records, never replacing an unexpired SUCCESS."""
     now = conn.clock.wall()
     rows = [
         (one.id, None if one.expires_s is None else now + one.expires_s, one.state, one.content_type, one.payload, now)
         for one in records
     ]
-    kept = conn.executemany(_RECORD, rows).rowcount == len(rows)
+    conn.executemany(_RECORD, rows)
+
     lifetimes = [one.expires_s for one in records if one.expires_s is not None]
     if lifetimes:
         earliest_at = now + min(lifetimes)
         conn.execute(LOWER_EARLIEST_EXPIRY, (earliest_at, earliest_at))
-    return kept
 
 
 def write_unless_ready(conn: ClockedConnection, record: Record) -> bool:
     """Store a record unless the task has a final state, and return whether it was stored."""
     (stored,) = read_records(conn, [record.id])
-    return (stored is None or stored.state not in READY_STATES) and write_records(conn, [record])
+    if stored is not None and stored.state in READY_STATES:
+        return False
+    write_records(conn, [record])
+    return True
 
 
 def read_records(conn: ClockedConnection, ids: Sequence[str]) -> list[Record | None]:

@@ -67,8 +67,6 @@ class SettleTransaction:
         self.only_acks = True
         """True if every settlement is an acknowledgement, and none may be a retry in an ordered lane."""
         self.records: list[Record] = []
-        self.all_stored = True
-        """False if one of `records` was not written, because its task already has a SUCCESS."""
         self.stale: list[Receipt] = []
         self.claimed_rows = NOTHING_CLAIMED
 
@@ -103,7 +101,7 @@ class SettleTransaction:
             settle_acks(conn, self._owner.node, self._receipts, has_cancellations)
 
         if self.records:
-            self.all_stored = write_records(conn, self.records)
+            write_records(conn, self.records)
         if self._packed:
             insert(conn, self._queues, self._packed)
 
@@ -186,7 +184,7 @@ class SettleTransaction:
             follow_ups = enumerate(self._packed_by_index.get(index, ()))
             packed_messages += [packed for position, packed in follow_ups if position != retries.get(index)]
         if self.records:
-            self.all_stored = write_records(conn, self.records)
+            write_records(conn, self.records)
         if packed_messages:
             insert(conn, self._queues, packed_messages)
         self.touched = {packed.queue for packed in packed_messages}

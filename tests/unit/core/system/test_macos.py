@@ -10,13 +10,12 @@ import uuid
 from contextlib import closing
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from celeriac._core.model.message import Record
 from celeriac._core.system.notifications import datagram_receiver, datagram_sender
 from celeriac._core.system.sockets import tune_tcp
-from celeriac.adapters.sqlite import listener
+from celeriac.adapters.sqlite.listener import ResultDatagrams
 from support.paths import AS_MACOS
 from support.waiting import WAIT_S
 
@@ -122,14 +121,14 @@ def test_small_buffers_for_datagrams_are_raised(monkeypatch: pytest.MonkeyPatch,
         assert receiver.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) > 30_000
 
 
-def test_a_result_that_is_too_large_for_a_datagram_is_announced_by_its_id(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_the_ids_of_results_fit_a_buffer_that_cannot_be_raised(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(socket, "socket", FixedSocket)
     address = str(uuid.uuid4())
-    record = Record(id="large", state="SUCCESS", payload=bytes(10_000), reply_to=address)
-    with closing(listener.DatagramSender(".")) as sender, datagram_receiver(f"r-{address}") as receiver:
-        sender.send([record], own="", all_stored=True)
-        received = msgspec.msgpack.decode(receiver.recv(65536, socket.MSG_DONTWAIT), type=listener.ResultDatagram)
-    assert (received.records, received.ids) == ([], ["large"])
+    ids = [str(uuid.uuid4()) for _ in range(300)]
+    with closing(ResultDatagrams(".", "")) as sender, closing(ResultDatagrams(".", address)) as receiver:
+        receiver.bind()
+        sender.send([Record(id=each, state="SUCCESS", payload=bytes(10_000), reply_to=address) for each in ids])
+        received = receiver.receive()
+    assert received
+    assert received == ids[: len(received)]

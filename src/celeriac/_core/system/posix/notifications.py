@@ -22,8 +22,6 @@ from typing import NamedTuple
 
 from celeriac._core.system.sockets import READABLE_EXCLUSIVE, new_poller
 
-DATAGRAMS_ARE_PRIVATE = True
-
 # A Unix socket path is limited to 108 bytes; this leaves space for the part that is appended.
 _BASE_CHARS_MAX = 40
 # How long a notifier caches that a FIFO exists, or does not. While an entry is outdated, its notifications are lost,
@@ -237,7 +235,7 @@ def datagram_receiver(path: str) -> socket.socket:
 
 
 def _raise_buffer(sock: socket.socket, option: int) -> None:
-    with suppress(OSError):  # senders then fall back to small datagrams
+    with suppress(OSError):  # more datagrams are then dropped, and waiters poll
         if sock.getsockopt(socket.SOL_SOCKET, option) < _DATAGRAM_BUFFER_BYTES_MIN:
             sock.setsockopt(socket.SOL_SOCKET, option, _DATAGRAM_BUFFER_BYTES_MIN)
 

@@ -22,9 +22,6 @@ from celeriac._core.system.windows.sockets import drain_datagrams, wait_readable
 
 assert sys.platform == "win32"
 
-DATAGRAMS_ARE_PRIVATE = False
-"""Whether only this user can send to a `datagram_receiver`. Any local process can send to a UDP port."""
-
 _LOOPBACK = "127.0.0.1"
 
 

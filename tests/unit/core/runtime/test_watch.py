@@ -3,7 +3,7 @@
 import pytest
 
 from celeriac._core.model.message import Record
-from celeriac.adapters.base.watch import WatchState
+from celeriac._core.runtime.watch import WatchState
 
 
 @pytest.mark.parametrize(
