@@ -56,7 +56,7 @@ def serve_webhook() -> str:
 
 
 def cause_incidents(fixed_file: Path) -> None:
-    """Leave the incidents of docs/learn/incidents.md, and the slow tenant and the leak of slow-tasks.md."""
+    """Leave the incidents of docs/operating/troubleshooting.md, and the slow tenant and the leak of slow-tasks.md."""
     import survey_service as service
 
     service.upload.delay("survey.zip")

@@ -108,10 +108,10 @@ class Server(uvicorn.Server):
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("folder", nargs="?", type=Path, help="default: Celeriac's guides")
+    parser.add_argument("folder", nargs="?", type=Path, help="default: the pages on tasks in Celeriac's manual")
     parser.add_argument("--port", type=int, default=8000)
     arguments = parser.parse_args()
-    folder = arguments.folder or HERE.parent.parent / "docs" / "guides"
+    folder = arguments.folder or HERE.parent.parent / "docs" / "tasks"
     passages = read_passages(folder)
     if not passages:
         parser.error(f"{folder} has no paragraphs in files that end in {', '.join(sorted(SUFFIXES))}")

@@ -1,4 +1,4 @@
-"""Bootsteps: components of your own that start and stop with a worker. See docs/guides/integrating/extending.md."""
+"""Bootsteps: components of your own that start and stop with a worker. See docs/extending/extending.md."""
 
 from celeriac.worker.bootsteps.blueprint import CLOSE, RUN, TERMINATE, Blueprint, StartStopStep, Step
 from celeriac.worker.bootsteps.messages import ConsumerStep, MessageConsumer, ReceivedMessage

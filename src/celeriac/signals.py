@@ -1,6 +1,6 @@
 """Signals: functions that are called when a task is sent or run, or a worker starts or stops.
 
-docs/reference/behaviour/signals.md lists the sender, the arguments and the process of each.
+docs/extending/extending.md lists the sender, the arguments and the process of each.
 """
 
 from celeriac._core.runtime.dispatch import Signal

@@ -434,7 +434,7 @@ def run_chaos(url: str, *options: str, **environment: str) -> None:
 
 
 def documented_row(system: System) -> str:
-    """Return the system's row in the tables of docs/guides/brokers/other-systems.md, from the facts that it declares."""
+    """Return the system's row in the tables of docs/stores/other-systems.md, from the facts that it declares."""
     settings = system.settings(Place(Path("/data"), 1))
     adapter = system.adapter({"state_backend": "file:///state", **settings})
     facts, url = adapter.facts, settings["broker_url" if system.role == "broker" else "result_backend"]

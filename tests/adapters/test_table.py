@@ -10,7 +10,7 @@ from adapters.harness import HERE, ROOT, documented_row
 
 pytestmark = pytest.mark.slow
 
-PAGE = ROOT / "docs/guides/brokers/other-systems.md"
+PAGE = ROOT / "docs/stores/other-systems.md"
 
 
 def test_the_guide_shows_the_declared_facts():

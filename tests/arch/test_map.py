@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from arch.source import PACKAGE, modules, names, nodes
+from support import manual
 from support.paths import ROOT
 
 ARCHITECTURE = ROOT / "ARCHITECTURE.md"
@@ -102,6 +103,16 @@ def test_the_lower_layers_know_no_more_of_a_feature_than_they_did(feature):
         if re.search(FEATURE_WORDS[feature], identifier):
             lines |= places
     assert len(lines) <= LINES_BELOW_MAX[feature]
+
+
+def test_the_source_cites_only_pages_and_headings_that_exist():
+    citation = re.compile(r'(?:"([^"\n]+)" in )?(docs/[\w/-]+\.md)(?:#([\w-]+))?')
+    cited = {found for module in modules() for found in citation.findall(module.path.read_text("utf-8"))}
+    assert {page for _, page, _ in cited if not (ROOT / page).is_file()} == set()
+
+    sections = {(page, anchor or manual.anchor_of(heading)) for heading, page, anchor in cited if heading or anchor}
+    assert sections
+    assert {(page, anchor) for page, anchor in sections if anchor not in manual.anchors_on(ROOT / page)} == set()
 
 
 def test_the_index_of_decisions_lists_each_once():

@@ -1,4 +1,4 @@
-"""The names that `docs/reference/setup/stability.md` does not call private change only on purpose.
+"""The names that `docs/reference/stability.md` does not call private change only on purpose.
 
 After such a change, run this file with ``CELERIAC_WRITE_DOCS=1``. A name leaves the record only if the changelog names it.
 """
@@ -27,7 +27,7 @@ DOCS = ROOT / "docs"
 def public_modules() -> dict[str, Path]:
     """Return the file of each module that the page lists."""
     rows = re.findall(
-        r"(?m)^\| (?:Stable|Provisional|Experimental) \|.*", (DOCS / "reference/setup/stability.md").read_text("utf-8")
+        r"(?m)^\| (?:Stable|Provisional|Experimental) \|.*", (DOCS / "reference/stability.md").read_text("utf-8")
     )
     files: list[Path] = []
     for name in re.findall(r"`(celeriac[\w.*]*)`", "".join(rows)):

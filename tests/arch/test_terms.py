@@ -10,7 +10,7 @@ from functools import cache
 from arch.source import modules, nodes
 from support.paths import ROOT
 
-_GLOSSARY = ROOT / "docs/reference/behaviour/glossary.md"
+_GLOSSARY = ROOT / "docs/reference/glossary.md"
 _CODE = re.compile(r"``.*?``|`.*?`", re.DOTALL)
 _ITALICS = re.compile(r"(?<![\w*])\*([A-Za-z][A-Za-z\- \n]{0,40}?[a-z])\*(?![\w*])")
 _LINK_MARKUP = re.compile(r"\]\(.*?\)|[\[*]")

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 from starlette.staticfiles import StaticFiles
 
+from support import manual
 from support.console import serving
 from support.paths import ROOT
 from support.waiting import WAIT_S
@@ -17,22 +18,22 @@ playwright = pytest.importorskip("playwright.sync_api", reason="needs Playwright
 pytestmark = [pytest.mark.proof, pytest.mark.timeout(1200)]
 
 FIRST_PAGES = {
-    "idempotent": "recipes/idempotent-tasks",
-    "exponential backoff": "recipes/exponential-backoff",
-    "cancel": "recipes/cancel-a-task",
-    "cancelling": "recipes/cancel-a-task",
-    "timeout": "recipes/timeouts",
-    "timeouts": "recipes/timeouts",
-    "progress": "recipes/progress",
-    "rate limit": "recipes/rate-limit",
-    "deploy": "recipes/deploy-without-loss",
-    "cron": "learn/schedules",
-    "priority": "learn/calling",
-    "urgent tasks first": "learn/calling",
-    "reload on code change": "learn/start",
-    "at least once": "learn/start",
-    "failed task": "learn/incidents",
-    "crontab": "learn/schedules",
+    "idempotent": "tasks/guarantees",
+    "exponential backoff": "tasks/retries",
+    "cancel": "tasks/cancelling",
+    "cancelling": "tasks/cancelling",
+    "timeout": "tasks/time-limits",
+    "timeouts": "tasks/time-limits",
+    "progress": "tasks/progress",
+    "rate limit": "tasks/limits",
+    "deploy": "production/deploying",
+    "cron": "tasks/schedules",
+    "priority": "tasks/queues",
+    "urgent tasks first": "tasks/queues",
+    "reload on code change": "start/getting-started",
+    "at least once": "tasks/guarantees",
+    "failed task": "operating/failures",
+    "crontab": "tasks/schedules",
 }
 """What people search for, and the page that they should find first."""
 
@@ -48,7 +49,7 @@ def documentation(tmp_path_factory) -> Iterator[str]:
         yield str(client.base_url)
 
 
-def test_a_search_finds_the_recipe_or_the_main_path_first(browser, documentation):
+def test_a_search_finds_the_page_of_the_subject_first(browser, documentation):
     found = {}
     with browser.new_page() as page:
         page.set_default_timeout(WAIT_S * 1000)
@@ -67,22 +68,27 @@ def test_a_search_finds_the_recipe_or_the_main_path_first(browser, documentation
     assert found == {query: f"/{name}" for query, name in FIRST_PAGES.items()}
 
 
-def test_the_main_path_and_the_recipes_fit_a_phone(browser, documentation):
+def pages_with(*kinds):
+    """Return the site's paths of the pages that have such examples."""
+    return sorted({manual.name_of(example.page).replace(".md", ".html") for example in manual.examples(*kinds)})
+
+
+def test_the_pages_with_sessions_fit_a_phone(browser, documentation):
     too_wide = []
     with browser.new_page(viewport=PHONE) as page:
-        for path in [*ROOT.glob("docs/learn/*.md"), *ROOT.glob("docs/recipes/*.md")]:
-            assert page.goto(f"{documentation}/{path.parent.name}/{path.stem}.html").ok
+        for path in pages_with("session", "typed session"):
+            assert page.goto(f"{documentation}/{path}").ok
             if page.evaluate("document.documentElement.scrollWidth") > PHONE["width"]:
-                too_wide.append(path.name)
+                too_wide.append(path)
     assert too_wide == []
 
 
 def test_no_line_of_code_is_cut_off_on_a_laptop(browser, documentation):
     count_cut_off = "(blocks) => blocks.filter((code) => code.scrollWidth > code.clientWidth).length"
     with browser.new_page(viewport={"width": 1280, "height": 800}) as page:
-        for path in ROOT.glob("docs/learn/*.md"):
-            assert page.goto(f"{documentation}/learn/{path.stem}.html").ok
-            assert page.locator("pre > code").evaluate_all(count_cut_off) == 0, path.name
+        for path in pages_with("session"):
+            assert page.goto(f"{documentation}/{path}").ok
+            assert page.locator("pre > code").evaluate_all(count_cut_off) == 0, path
 
 
 def first_screen(browser, documentation, viewport):
@@ -100,7 +106,7 @@ def first_screen(browser, documentation, viewport):
 
         assert button.evaluate("(link) => getComputedStyle(link).backgroundColor") != "rgba(0, 0, 0, 0)"
         button.click()
-        page.wait_for_url("**/learn/start.html")
+        page.wait_for_url("**/start/getting-started.html")
     return boxes
 
 
@@ -126,12 +132,14 @@ def test_the_home_page_has_a_title_and_lines_that_can_be_read(browser, documenta
         assert max(page.locator("article :is(p, li):not(:has(img))").evaluate_all(widths_em)) < 45
 
 
-def test_the_tabs_open_on_their_indexes(browser, documentation):
+def test_the_tabs_fit_a_laptop_and_open_on_their_first_pages(browser, documentation):
+    first_pages = {"Tasks": "tasks/tasks", "Stores": "stores/choosing", "Project": "repository/README"}
     with browser.new_page(viewport={"width": 1360, "height": 900}) as page:
         page.goto(f"{documentation}/index.html")
-        for tab in ("Learn", "Recipes", "Guides", "Reference", "Project"):
+        assert page.locator(".md-tabs__list").evaluate("(tabs) => tabs.scrollWidth <= tabs.clientWidth")
+        for tab, path in first_pages.items():
             page.locator(".md-tabs").get_by_role("link", name=tab).click()
-            page.wait_for_url(f"**/{tab.lower()}/index.html")
+            page.wait_for_url(f"**/{path}.html")
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])

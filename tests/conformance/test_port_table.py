@@ -22,7 +22,7 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from support.paths import ROOT
 
-PAGE = ROOT / "docs/reference/behaviour/adapters.md"
+PAGE = ROOT / "docs/extending/write-a-broker.md"
 
 
 class Part(NamedTuple):

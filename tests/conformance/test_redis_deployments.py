@@ -34,7 +34,7 @@ from support.servers.redis import RedisServer
 
 pytestmark = pytest.mark.slow
 
-GUIDE = ROOT / "docs/guides/brokers/redis.md"
+GUIDE = ROOT / "docs/stores/redis.md"
 
 
 def rights():

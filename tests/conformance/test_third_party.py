@@ -1,6 +1,6 @@
 """A third party's adapter: installed beside us, found by its entry point, and just as good as ours.
 
-The package is that of `docs/guides/integrating/write-a-broker.md`, to the letter; its own tests, in `third_party`, run with ours.
+The package is that of `docs/extending/write-a-broker.md`, to the letter; its own tests, in `third_party`, run with ours.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ except ImportError:  # Python 3.10, where pytest brings it
     import tomli as tomllib
 
 PACKAGE = Path(__file__).parent / "third_party"
-PAGE = ROOT / "docs/guides/integrating/write-a-broker.md"
-REFERENCE = ROOT / "docs/reference/behaviour/adapters.md"
+PAGE = ROOT / "docs/extending/write-a-broker.md"
+REFERENCE = ROOT / "docs/extending/write-a-broker.md"
 
 APP = """
 import os

@@ -13,7 +13,7 @@ from support.paths import ROOT
 from support.projects import SampleProject
 from support.waiting import SCALE
 
-GUIDE = (ROOT / "docs/guides/integrating/other-languages.md").read_text(encoding="utf-8")
+GUIDE = (ROOT / "docs/extending/other-languages.md").read_text(encoding="utf-8")
 PROGRAMS = {
     name: text
     for text, name in re.findall(r"^```\w+\n((?:<\?php )?// (\S+)\n.*?)^```", GUIDE, re.MULTILINE | re.DOTALL)

@@ -166,7 +166,7 @@ def test_ctrl_c_during_the_indexing_stops_the_example_without_an_error(service, 
 
 @pytest.fixture
 def guide(python, tmp_path):
-    text = (ROOT / "docs/guides/tasks/heavy-tasks.md").read_text()
+    text = (ROOT / "docs/tasks/batches.md").read_text()
     for source, name in re.findall(r"^```py\w*\n(# (\w+\.py)\n.*?)^```", text, re.MULTILINE | re.DOTALL):
         (tmp_path / name).write_text(source)
     with SampleProject(PROJECTS / "heavy", tmp_path, python) as site:

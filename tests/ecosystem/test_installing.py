@@ -17,7 +17,7 @@ from ecosystem.conftest import install_python
 from support.paths import ROOT
 from support.waiting import SCALE
 
-_GUIDE = (ROOT / "docs/reference/celery/switching.md").read_text()
+_GUIDE = (ROOT / "docs/celery/switching.md").read_text()
 BUILD, PIP_LINES, PIP, UV, POETRY_TABLE, POETRY = re.findall(
     r"```\w+\n(.*?)```", _GUIDE.partition("## Installing the compatibility package")[2].partition("\n## ")[0], re.DOTALL
 )

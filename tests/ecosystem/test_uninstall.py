@@ -10,7 +10,7 @@ import pytest
 from ecosystem.conftest import path_with
 from support.paths import ROOT
 
-GUIDE = ROOT / "docs/reference/celery/switching.md"
+GUIDE = ROOT / "docs/celery/switching.md"
 
 
 @pytest.mark.parametrize("installer", ["pip", "uv"])

@@ -317,7 +317,7 @@ def test_a_job_that_runs_although_it_should_be_refused_is_judged_like_any_other(
 
 
 def test_every_promise_of_the_reference_is_checked():
-    page = (ROOT / "docs/reference/behaviour/reliability.md").read_text("utf-8")
+    page = (ROOT / "docs/tasks/guarantees.md").read_text("utf-8")
     section = page.partition("## The promises\n")[2].partition("\n#")[0]
     numbers = re.findall(r"^(\d+)\. ", section, re.MULTILINE)
 

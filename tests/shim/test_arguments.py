@@ -107,7 +107,7 @@ def matches(name, patterns):
 
 def listed_differences():
     """Yield the patterns of the scenarios, and one pattern of a name, for each name in the guide's table."""
-    guide = (ROOT / "docs/reference/celery/differences.md").read_text()
+    guide = (ROOT / "docs/celery/differences.md").read_text()
     section = guide.split("## What hooks receive")[1].split("\n#")[0]
     _header, *rows = (line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| "))
     for calls, names, _difference, _reason in rows:

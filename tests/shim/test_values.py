@@ -178,7 +178,7 @@ def test_each_value_that_celery_accepts_has_the_same_effect_or_is_a_listed_diffe
     differing = [case for case in accepted if ours[case] != theirs[case]]
     unlisted = [case for case in differing if not any(re.fullmatch(pattern, case) for pattern in DIFFERENCES)]
     assert {case: (theirs[case], ours[case]) for case in unlisted} == {}
-    guide = (ROOT / "docs/reference/celery/differences.md").read_text()
+    guide = (ROOT / "docs/celery/differences.md").read_text()
     for pattern, row in DIFFERENCES.items():
         assert any(re.fullmatch(pattern, case) for case in differing), pattern
         assert f"| {row} |" in guide

@@ -101,7 +101,7 @@ def site_with_login(kind: str, folder: Path) -> Iterator[GuardedConsole]:
     direct = f"http://127.0.0.1:{port}/"
     with ExitStack() as stack:
         if kind == "nginx":
-            guide = (ROOT / "docs/guides/monitoring/console-access.md").read_text()
+            guide = (ROOT / "docs/operating/console.md").read_text()
             (location,) = re.findall(r"```nginx\n(.*?)```", guide, re.DOTALL)
             (folder / "users").write_text("".join(f"{name}:{{PLAIN}}password\n" for name in USERS))
             location = location.replace("5555", str(port)).replace("/etc/nginx/users", str(folder / "users"))

@@ -29,8 +29,12 @@ _LEASE_S = 2 * SCALE
 
 def files_of(page: str) -> dict[str, str]:
     """Return the text of each file that a recipe shows. Unless it is a Django project, the first is its program."""
-    text = (ROOT / "docs" / "recipes" / f"{page}.md").read_text(encoding="utf-8")
-    return {name: content for content, name in _FILE.findall(text)}
+    return files_in((ROOT / "docs" / "recipes" / f"{page}.md").read_text(encoding="utf-8"))
+
+
+def files_in(markdown: str) -> dict[str, str]:
+    """Return the text of each file that a part of a page shows."""
+    return {name: content for content, name in _FILE.findall(markdown)}
 
 
 def with_database(text: str, database_url: str) -> str:
@@ -136,7 +140,7 @@ class DjangoRecipe(_Deployment):
         self._imports = imports
         self.site = self.enter_context(closing(Site(folder, "mysite")))
 
-        (app_label,) = write_django_project(page, folder)
+        (app_label,) = write_django_project(files_of(page), folder)
         for name in files_of(page):
             text = with_database((folder / name).read_text(encoding="utf-8"), database_url)
             for shown, real in addresses.items():
@@ -160,10 +164,9 @@ class DjangoRecipe(_Deployment):
         return ["manage.py", "shell", "-v", "0", "-c", self._imports + dedent(code)]
 
 
-def write_django_project(page: str, folder: Path) -> set[str]:
+def write_django_project(files: Mapping[str, str], folder: Path) -> set[str]:
     """Create the project `mysite` with the files of a recipe, and return the labels of its apps."""
     _run(["-m", "django", "startproject", "mysite", "."], folder)
-    files = files_of(page)
     app_labels = {Path(name).parent.name for name in files} - {"", "mysite"}
     for label in app_labels:
         _run(["-m", "django", "startapp", label], folder)

@@ -1,4 +1,4 @@
-"""All Python on the pages in docs/recipes passes ``mypy --strict``, without casts and without ignored errors."""
+"""All Python in the typed sessions of the manual passes ``mypy --strict``, without casts and without ignored errors."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from support import manual
 from support.paths import ROOT
-from support.recipes import files_of, write_django_project
+from support.recipes import files_in, write_django_project
 
 pytestmark = pytest.mark.slow
 
-PAGES = sorted(path for path in ROOT.glob("docs/recipes/*.md") if path.name != "index.md")
 _PYTHON = re.compile(r"^```py(?:thon)?\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _ESCAPE = re.compile(r"\bcast\b|type: *ignore|# *mypy:|no_type_check")
 _DJANGO_CONFIG = """
@@ -32,11 +32,11 @@ def cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("mypy")
 
 
-def write_recipe(page: Path, folder: Path) -> list[str]:
-    """Write the code of a page and a configuration for mypy, and return the names of the files to check."""
-    files = {name: text for name, text in files_of(page.stem).items() if name.endswith(".py")}
+def write_recipe(markdown: str, folder: Path) -> list[str]:
+    """Write the code of an example and a configuration for mypy, and return the names of the files to check."""
+    files = {name: text for name, text in files_in(markdown).items() if name.endswith(".py")}
     if "mysite/settings.py" in files:
-        write_django_project(page.stem, folder)
+        write_django_project(files_in(markdown), folder)
         (folder / "mypy.ini").write_text(_DJANGO_CONFIG)
         # This line is from Django's template, and not from the page.
         settings = folder / "mysite" / "settings.py"
@@ -46,15 +46,15 @@ def write_recipe(page: Path, folder: Path) -> list[str]:
         for name, text in files.items():
             (folder / name).write_text(text)
 
-    pasted = [block for block in _PYTHON.findall(page.read_text()) if block not in files.values()]
+    pasted = [block for block in _PYTHON.findall(markdown) if block not in files.values()]
     (folder / "pasted.py").write_text("\n".join(pasted))
     return [*files, "pasted.py"]
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_a_recipe_passes_mypy_strict(page: Path, tmp_path: Path, cache: Path):
+@pytest.mark.parametrize("example", manual.examples("typed session"), ids=str)
+def test_a_recipe_passes_mypy_strict(example: manual.Example, tmp_path: Path, cache: Path):
     pytest.importorskip("mypy")
-    names = write_recipe(page, tmp_path)
+    names = write_recipe(example.text, tmp_path)
     assert len(names) > 1
     assert [name for name in names if _ESCAPE.search((tmp_path / name).read_text())] == []
 

@@ -60,9 +60,7 @@ def find_replaced_transport(url: str) -> Iterator[tuple[str, str]]:
     scheme = url.partition(":")[0].partition("+")[0]
     transport = getattr(sys.modules.get("kombu.transport"), "TRANSPORT_ALIASES", {}).get(scheme)
     if transport is not None and not str(transport).startswith("kombu.transport."):
-        advice = (
-            f"tasks do not pass through {transport}; port it as docs/guides/integrating/write-a-broker.md describes"
-        )
+        advice = f"tasks do not pass through {transport}; port it as docs/extending/write-a-broker.md describes"
         if scheme in REDIS_SCHEMES:
             advice += ". Check your priorities too: here 0 is the most urgent, whichever order that transport has"
         yield f"{scheme!r} in kombu's TRANSPORT_ALIASES", advice

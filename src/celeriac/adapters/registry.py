@@ -96,7 +96,7 @@ def _not_a_broker(name: object) -> BrokerMisconfigured:
     """Return the error for a class that is named as a broker and is none."""
     return BrokerMisconfigured(
         f"{name} is not a subclass of Broker, and a kombu transport class cannot be used; use a built-in broker URL, "
-        "or port the class as docs/guides/integrating/write-a-broker.md describes"
+        "or port the class as docs/extending/write-a-broker.md describes"
     )
 
 
@@ -201,7 +201,7 @@ def _check_tls_options(cls: Any, url: str, options: Mapping[str, Any]) -> None:
     """Refuse TLS options, unless the class declares that it applies or refuses each of them itself."""
     if not getattr(cls, "handles_tls_options", False):
         refuse_tls_options(
-            url, options, mask_url(url), "set up TLS for this system as docs/reference/setup/tls.md describes"
+            url, options, mask_url(url), "set up TLS for this system as docs/production/security.md describes"
         )
 
 

@@ -88,7 +88,7 @@ def load_command(name: str) -> click.Command | None:
     except Exception as exc:
         hint = "Repair or uninstall the package that provides it."
         if isinstance(exc, ModuleNotFoundError) and exc.name == "celery":
-            hint = "It is written for Celery; install Celeriac's `celery` package (see docs/reference/celery/switching.md)."
+            hint = "It is written for Celery; install Celeriac's `celery` package (see docs/celery/switching.md)."
         raise CommandError(
             f"{source} could not be imported: {exc!r}", hint, EXIT_SOFTWARE, user_traceback(exc)
         ) from exc

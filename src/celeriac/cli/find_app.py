@@ -131,9 +131,7 @@ def _import_failed_error(name: str, exc: BaseException) -> AppNotFound:
         why = f"it imports {exc.name!r}, which was not found"
         hint = f"Install {package!r} in this environment ({sys.prefix}), or correct the import."
         if package == __name__.partition(".")[0]:
-            hint = (
-                "This version does not have that module yet. Remove the import; see docs/reference/celery/switching.md."
-            )
+            hint = "This version does not have that module yet. Remove the import; see docs/celery/switching.md."
     else:
         why = f"importing it raised {type(exc).__name__}: {exc}"
         hint = "Correct the module; the traceback above shows the line."

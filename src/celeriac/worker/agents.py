@@ -24,7 +24,7 @@ _FLUSHES: dict[str, Callable[[Any], object]] = {
     "ddtrace.trace": lambda module: module.tracer.shutdown(_FLUSH_S),
     "newrelic.core.agent": lambda module: module.shutdown_agent(_FLUSH_S),
 }
-_SHIM = "use the compatibility package and its celery.Celery (see docs/reference/celery/switching.md)"
+_SHIM = "use the compatibility package and its celery.Celery (see docs/celery/switching.md)"
 _NEEDS = {
     "sentry_sdk": ("Sentry", "celeriac.contrib.sentry", "call celeriac.contrib.sentry.instrument()"),
     "ddtrace": ("ddtrace", "celeriac.contrib.opentelemetry", _SHIM),

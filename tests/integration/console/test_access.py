@@ -216,12 +216,7 @@ def test_a_server_that_believes_x_forwarded_for_does_not_make_a_client_a_proxy()
 
 
 def test_the_guide_lists_every_action():
-    table = (
-        (ROOT / "docs/guides/monitoring/console-access.md")
-        .read_text()
-        .partition("| Subject | Actions |")[2]
-        .partition("\n\n")[0]
-    )
+    table = (ROOT / "docs/operating/console.md").read_text().partition("| Subject | Actions |")[2].partition("\n\n")[0]
     assert sorted(re.findall(r"`(\S+)`", table)) == action_names()
 
 

@@ -1,4 +1,4 @@
-"""Follows a page of docs/learn or docs/recipes from top to bottom, as a reader does, and compares what it shows.
+"""Follows a session of the manual from top to bottom, as a reader does, and compares what it shows.
 
 | Block | What happens |
 |---|---|

@@ -1,4 +1,4 @@
-"""examples/agent. test_learn.py runs it on a worker, and tests/browser/test_agent.py in a browser."""
+"""examples/agent. test_sessions.py runs it on a worker, and tests/browser/test_agent.py in a browser."""
 
 import os
 import re
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 EXAMPLE = ROOT / "examples" / "agent"
 
 
-@pytest.mark.proof  # CI runs the example as docs/learn/agents.md describes
+@pytest.mark.proof  # CI runs the example as docs/durable/agents.md describes
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="Pydantic AI needs Python 3.11")
 def test_its_own_tests_pass(tmp_path):
     folder = shutil.copytree(EXAMPLE, tmp_path / "agent")
@@ -27,7 +27,7 @@ def test_its_own_tests_pass(tmp_path):
 
 
 def test_the_excerpts_of_its_page_are_its_code():
-    page = (ROOT / "docs" / "learn" / "agents.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "durable" / "agents.md").read_text(encoding="utf-8")
     excerpts = re.findall(r"(?ms)^```(?:py|js)\n(.*?)^```$", page)
     code = "".join((EXAMPLE / name).read_text(encoding="utf-8") for name in ("assistant.py", "service.py", "page.html"))
     assert excerpts

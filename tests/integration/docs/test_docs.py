@@ -1,9 +1,9 @@
 """The documentation is true: its programs run, print what they say, and its links lead somewhere.
 
-test_learn.py follows the main path and the recipes. On each other page, a Python block whose first line is a comment with a file name is a module; all other Python blocks are one
-program, run beside a worker on the page's app. Modules named `test_*.py` are passed by pytest. A comment behind a `print` is what it prints. In blocks marked
-`console`, every `$ celeriac` line must exit with 0. On a page marked `<!-- examples: sandbox -->`, no worker is
-started, because the program uses the test sandbox.
+`support/manual.py` finds the examples, and test_sessions.py follows those that are sessions. In a program, a Python block
+whose first line is a comment with a file name is a module. All other Python blocks are joined, and run beside a worker on
+the modules' app. A comment behind a `print` is what it prints. In blocks marked `console`, every `$ celeriac` line must
+exit with 0. If there are modules named `test_*.py`, pytest runs those instead.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from pathlib import Path
 
 import pytest
 
+from support import manual
 from support.paths import ROOT
 from support.processes import run_python, start_python
 from support.waiting import SCALE
@@ -27,21 +28,16 @@ from support.workers import Site
 
 pytestmark = pytest.mark.slow
 
-PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/guides/*/*.md"), *ROOT.glob("docs/reference/*/*.md")])
-ALL_PAGES = sorted([*ROOT.glob("*.md"), *(path for path in ROOT.glob("docs/**/*.md") if path.parent.name != "adr")])
-SCALING_OUT = ROOT / "docs/guides/production/scaling-out.md"
-"""Has a test of its own, because it needs several servers and workers."""
-WORKFLOWS = ROOT / "docs/guides/operating/stuck-workflows.md"
-"""Its commands and its Python blocks depend on each other, so only test_learn.py follows it, in their order."""
+PROGRAMS = manual.examples("program", "sandbox")
+ALL_PAGES = sorted({*ROOT.glob("*.md"), *manual.PAGES})
+README = ROOT / "README.md"
 RUN_S = 50 * SCALE
 
-_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _FILE = re.compile(r"# (\w+\.py)\n")
 _APP = re.compile(r'app = (Celer|\w+\.extensions\["celery"\])')
 _PRINTS = re.compile(r"^\s*print\(.*\)\s+# (.+)$", re.MULTILINE)
 _SHOWN = re.compile(r"^\$ python (\w+\.py)\n(.+?)(?=^[$`])", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\]\(([^)#\s]*)(?:#([^)]*))?\)")
-_HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 
 _SERVERS = {
     "redis://localhost:6379/0": "redis_url",
@@ -52,8 +48,8 @@ _SERVERS = {
 
 
 @dataclass
-class Page:
-    """The programs of one page."""
+class Code:
+    """The code of one example."""
 
     modules: dict[str, str] = field(default_factory=dict)
     program: str = ""
@@ -63,23 +59,23 @@ class Page:
 
     @property
     def app_module(self) -> str | None:
-        """The module that has the page's app."""
+        """The module that has the example's app."""
         return next((name[:-3] for name, text in self.modules.items() if _APP.search(text)), None)
 
 
-def _read(path: Path) -> Page:
-    page = Page()
-    for language, text in _BLOCK.findall(path.read_text(encoding="utf-8")):
+def _read(markdown: str) -> Code:
+    code = Code()
+    for language, text in manual.BLOCK.findall(markdown):
         if language == "python":
             named = _FILE.match(text)
             if named:
-                page.modules[named[1]] = text
+                code.modules[named[1]] = text
             else:
-                page.program += text
-                page.pasted += f"{text}\n"
+                code.program += text
+                code.pasted += f"{text}\n"
         elif language == "console":
-            page.commands += [line[2:] for line in text.splitlines() if line.startswith("$ ")]
-    return page
+            code.commands += [line[2:] for line in text.splitlines() if line.startswith("$ ")]
+    return code
 
 
 def _environment() -> dict[str, str]:
@@ -106,64 +102,59 @@ def _run(command: list[str], folder: Path) -> str:
     return done.stdout
 
 
-def _tests(page: Page) -> list[str]:
-    return [name for name in page.modules if name.startswith("test_")]
+def _tests(code: Code) -> list[str]:
+    return [name for name in code.modules if name.startswith("test_")]
 
 
-@pytest.mark.parametrize("path", [p for p in PAGES if _tests(_read(p))], ids=lambda path: path.stem)
-def test_the_tests_of_a_page_pass(path: Path, tmp_path: Path):
-    page = _read(path)
-    for name, text in page.modules.items():
+@pytest.mark.parametrize("example", [each for each in PROGRAMS if _tests(_read(each.text))], ids=str)
+def test_the_tests_of_a_page_pass(example: manual.Example, tmp_path: Path):
+    code = _read(example.text)
+    for name, text in code.modules.items():
         (tmp_path / name).write_text(text)
     # The plugin is named, so that it is there in an environment that was installed before it was.
     options = ["-q", "-p", "no:cacheprovider", "-p", "celeriac.contrib.pytest"]
-    _run(["-m", "pytest", *options, *_tests(page)], tmp_path)
+    _run(["-m", "pytest", *options, *_tests(code)], tmp_path)
 
 
-@pytest.mark.parametrize(
-    "path",
-    [p for p in PAGES if _read(p).modules and not _tests(_read(p)) and p not in {SCALING_OUT, WORKFLOWS}],
-    ids=lambda path: path.stem,
-)
-def test_the_programs_of_a_page_run_and_print_what_it_says(path: Path, tmp_path: Path, request: pytest.FixtureRequest):
-    page = _read(path)
-    for name, text in page.modules.items():
+@pytest.mark.parametrize("example", [each for each in PROGRAMS if not _tests(_read(each.text))], ids=str)
+def test_a_program_prints_what_it_says(example: manual.Example, tmp_path: Path, request: pytest.FixtureRequest):
+    code = _read(example.text)
+    for name, text in code.modules.items():
         # Nobody's own server is touched.
         for address, fixture in _SERVERS.items():
             if address in text:
                 text = text.replace(address, request.getfixturevalue(fixture))  # noqa: PLW2901 - the same text
         (tmp_path / name).write_text(text)
-    assert page.app_module
-    is_sandboxed = "<!-- examples: sandbox -->" in path.read_text(encoding="utf-8")
-    (tmp_path / "program.py").write_text(page.program)
-    with nullcontext() if is_sandboxed else _worker(page.app_module, tmp_path):
-        shown = _SHOWN.findall(path.read_text(encoding="utf-8"))
-        assert shown or page.program
+    assert code.app_module
+    (tmp_path / "program.py").write_text(code.program)
+    with nullcontext() if example.kind == "sandbox" else _worker(code.app_module, tmp_path):
+        shown = _SHOWN.findall(example.text)
+        assert shown or code.program
         for name, output in shown:
             assert _run([name], tmp_path) == output
-        if page.program:
-            assert _run(["program.py"], tmp_path).splitlines() == _PRINTS.findall(page.program)
-        for command in page.commands:
+        if code.program:
+            assert _run(["program.py"], tmp_path).splitlines() == _PRINTS.findall(code.program)
+        for command in code.commands:
             words = shlex.split(command)
             if words[0] == "celeriac" and "worker" not in words:
                 _run(["-m", *words], tmp_path)
 
 
-def test_the_example_with_several_brokers_runs_on_each(tmp_path: Path, make_redis):
-    text = SCALING_OUT.read_text(encoding="utf-8")
+@pytest.mark.parametrize("example", manual.examples("several brokers"), ids=str)
+def test_the_example_with_several_brokers_runs_on_each(example: manual.Example, tmp_path: Path, make_redis):
+    text = example.text
     for host in ("north", "south", "results"):
         text = text.replace(f"redis://{host}:6379/0", make_redis().url())
-    (tmp_path / "page.md").write_text(text, encoding="utf-8")
-    page = _read(tmp_path / "page.md")
-    (tmp_path / "shop.py").write_text(page.modules["shop.py"])
-    (tmp_path / "program.py").write_text(page.program)
+    code = _read(text)
+    (tmp_path / "shop.py").write_text(code.modules["shop.py"])
+    (tmp_path / "program.py").write_text(code.program)
     with ExitStack() as stack:
-        for command in page.commands:
+        for command in code.commands:
             arguments = ["-m", *shlex.split(command)]
             worker = start_python(arguments, cwd=tmp_path, log=tmp_path / "worker.log", env=_environment())
             stack.callback(worker.wait, RUN_S)
             stack.callback(worker.terminate)
-        assert _run(["program.py"], tmp_path).splitlines() == _PRINTS.findall(page.program)
+        assert _run(["program.py"], tmp_path).splitlines() == _PRINTS.findall(code.program)
 
 
 _BILLING = """
@@ -197,7 +188,7 @@ with Sandbox(app) as sandbox:  # it has one slot
 
 
 def test_the_first_example_of_the_readme_waits_takes_turns_and_pays_once_despite_a_kill(tmp_path: Path):
-    _, example = _BLOCK.findall((ROOT / "README.md").read_text(encoding="utf-8"))[0]
+    _, example = manual.BLOCK.findall(README.read_text(encoding="utf-8"))[0]
     definitions, _, calls = example.rpartition("\n\n")
     (tmp_path / "billing.py").write_text(_BILLING)
     (tmp_path / "shop.py").write_text(definitions)
@@ -208,13 +199,13 @@ def test_the_first_example_of_the_readme_waits_takes_turns_and_pays_once_despite
 
 
 def test_the_readme_can_be_pasted_into_a_python_shell(tmp_path: Path):
-    page = _read(ROOT / "README.md")
-    for name, text in page.modules.items():
+    code = _read(README.read_text(encoding="utf-8"))
+    for name, text in code.modules.items():
         (tmp_path / name).write_text(text)
-    with _worker(str(page.app_module), tmp_path):
+    with _worker(str(code.app_module), tmp_path):
         done = subprocess.run(
             [sys.executable, "-i", "-q"],
-            input=page.pasted,
+            input=code.pasted,
             cwd=tmp_path,
             env=_environment(),
             capture_output=True,
@@ -223,7 +214,7 @@ def test_the_readme_can_be_pasted_into_a_python_shell(tmp_path: Path):
             check=False,
         )
     assert 'File "<stdin>"' not in done.stderr, done.stderr
-    expected = _PRINTS.findall(page.program)
+    expected = _PRINTS.findall(code.program)
     assert [line for line in done.stdout.splitlines() if line in expected] == expected
 
 
@@ -258,9 +249,9 @@ with Sandbox(app) as sandbox:
 
 def test_the_examples_of_the_readme_do_what_it_says(tmp_path: Path, postgres_url: str, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("CELERY_BROKER_URL", postgres_url)
-    page = _read(ROOT / "README.md")
-    (tmp_path / "hello.py").write_text(page.modules["hello.py"])
-    (tmp_path / "program.py").write_text(page.program + _README_PROMISES)
+    code = _read(README.read_text(encoding="utf-8"))
+    (tmp_path / "hello.py").write_text(code.modules["hello.py"])
+    (tmp_path / "program.py").write_text(code.program + _README_PROMISES)
     _run(["program.py"], tmp_path)
 
 
@@ -273,15 +264,21 @@ def test_the_guides_install_extras_from_a_clone():
     ]
 
 
-@pytest.mark.parametrize("path", ALL_PAGES, ids=lambda path: f"{path.parent.name}-{path.stem}")
+@pytest.mark.parametrize("path", manual.PAGES, ids=manual.name_of)
+def test_a_marker_says_how_each_example_of_a_page_is_tested(path: Path):
+    def has_code(markdown: str) -> bool:
+        return any(language in ("python", "console") for language, _ in manual.BLOCK.findall(markdown))
+
+    unmarked, *_ = manual.MARKER.split(path.read_text(encoding="utf-8"))
+    assert not has_code(unmarked), "put a marker above the first example; tests/support/manual.py lists them"
+    for example in manual.examples_on(path):
+        assert example.kind in manual.KINDS
+        assert example.kind == "not run" or has_code(example.text), f"{example} has a marker, but nothing to run"
+
+
+@pytest.mark.parametrize("path", ALL_PAGES, ids=manual.name_of)
 def test_the_links_of_a_page_lead_somewhere(path: Path):
     links = [link for link in _LINK.findall(path.read_text(encoding="utf-8")) if "://" not in link[0]]
     targets = [(path.parent / file if file else path, heading) for file, heading in links]
     assert not [target for target in targets if not target[0].exists()]
-    assert not [target for target in targets if target[1] and target[1] not in _headings(target[0])]
-
-
-def _headings(path: Path) -> set[str]:
-    """What links can lead to within a page."""
-    text = _BLOCK.sub("", path.read_text(encoding="utf-8"))
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in _HEADING.findall(text)}
+    assert not [target for target in targets if target[1] and target[1] not in manual.anchors_on(target[0])]

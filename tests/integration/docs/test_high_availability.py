@@ -12,7 +12,7 @@ import pytest
 
 from support.paths import ROOT
 
-GUIDE = (ROOT / "docs/guides/production/high-availability.md").read_text()
+GUIDE = (ROOT / "docs/stores/failover.md").read_text()
 SERVERS = {
     "Redis with Sentinel": "Sentinel",
     "Redis Cluster": "Valkey",

@@ -15,6 +15,7 @@ import pytest
 from celeriac import __version__
 from celeriac._settings.defaults import SETTINGS
 from celeriac.cli.command_table import COMMANDS
+from support.manual import anchor_of
 from support.paths import ROOT
 
 pytestmark = pytest.mark.slow
@@ -45,31 +46,19 @@ def test_the_home_page_and_the_changelog_name_the_version(site):
 
 
 @pytest.mark.never_rerun
-@pytest.mark.parametrize("tab", ["Learn", "Recipes", "Guides", "Reference"])
-def test_a_tab_opens_on_an_index_that_says_when_to_read_each_of_its_pages(site, tab):
-    folder = tab.lower()
-    index = f"{folder}/index.md"
-    assert _paths(next(entry[tab] for entry in site.navigation if tab in entry))[0] == index
-
-    described = re.findall(r"(?m)^(?:-|\d+\.) \[.+?\]\((.+?)\): \w", site.pages[index])
-    pages = [path for path in site.pages if path.startswith(f"{folder}/") and path != index]
-    assert sorted(f"{folder}/{path}" for path in described) == sorted(pages)
-
-
-@pytest.mark.never_rerun
-def test_the_navigation_has_every_guide_and_reference_once(site):
+def test_the_index_lists_every_page_of_the_manual_once(site):
     listed = _paths(site.navigation)
     assert len(listed) == len(set(listed))
-    assert {path for path in site.pages if path.startswith(("guides/", "reference/"))} <= set(listed) <= set(site.pages)
+    assert (
+        {path for path in site.pages if not path.startswith(("adr/", "repository/"))} <= set(listed) <= set(site.pages)
+    )
 
 
-@pytest.mark.parametrize("tab", ["Guides", "Reference"])
-def test_each_section_of_the_navigation_has_a_folder_of_its_own(site, tab):
-    _index, *sections = next(entry[tab] for entry in site.navigation if tab in entry)
+def test_each_tab_of_the_manual_has_a_folder_of_its_own(site):
+    _home, *tabs, _project = site.navigation
     folders = []
-    for section in sections:
-        (folder,) = {Path(path).parent for path in _paths([section])}
-        assert folder.parent == Path(tab.lower())
+    for tab in tabs:
+        (folder,) = {Path(path).parent for path in _paths([tab])}
         folders.append(folder)
     assert len(folders) == len(set(folders))
 
@@ -81,15 +70,15 @@ def test_every_link_leads_to_a_page_and_a_heading_of_the_site(site):
         for file, anchor in _LINK.findall(text):
             target = os.path.normpath(Path(path).parent / file) if file else path
             headings = re.findall(r"(?m)^#+ (.+)$", prose.get(target, ""))
-            anchors = {"", *(re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings)}
+            anchors = {"", *map(anchor_of, headings)}
             if anchor not in anchors or not (target in prose or (ROOT / "docs" / target).is_file()):
                 broken.append((path, file, anchor))
     assert not broken
 
 
 def test_the_references_have_every_setting_and_command(site):
-    assert [name for name in SETTINGS if f"`{name}`" not in site.pages["reference/setup/settings.md"]] == []
-    commands = site.pages["reference/setup/commands.md"]
+    assert [name for name in SETTINGS if f"`{name}`" not in site.pages["reference/settings.md"]] == []
+    commands = site.pages["reference/commands.md"]
     assert [name for name in [*COMMANDS, "chaos", "failures delete"] if f"Usage: celeriac {name}" not in commands] == []
 
 
@@ -104,7 +93,7 @@ def test_the_page_of_event_types_has_every_event_that_is_sent(site):
     package = ROOT / "src/celeriac"
     sources = [*package.glob("worker/events/*.py"), package / "worker/observers/events.py", package / "app/events.py"]
     sent = {name for path in sources for name in re.findall(r'"((?:task|worker)-[a-z]+)"', path.read_text())}
-    listed = set(re.findall(r"(?m)^\| `(\w+-\w+)` \|", site.pages["reference/behaviour/event-types.md"]))
+    listed = set(re.findall(r"(?m)^\| `(\w+-\w+)` \|", site.pages["operating/logging.md"]))
     # Elections are Celery's; a worker with --gossip only acknowledges them.
     assert listed == sent - {"worker-elect"}
 

@@ -1,6 +1,6 @@
 """The three recipes for whole jobs keep their promises on PostgreSQL, with real workers that are killed.
 
-test_learn.py runs the commands and the tests that the pages show. Here, a request or a write is held up at the moment
+test_sessions.py runs the commands and the tests that the pages show. Here, a request or a write is held up at the moment
 that matters, so no test depends on hitting that moment by chance.
 """
 

@@ -19,7 +19,7 @@ from support.paths import ROOT
 
 pytestmark = pytest.mark.slow
 
-PAGE = (ROOT / "docs/reference/behaviour/combinations.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/reference/combinations.md").read_text(encoding="utf-8")
 
 Pair = tuple[Feature, Feature]
 OpenTrial = Callable[..., AbstractContextManager[Trial]]

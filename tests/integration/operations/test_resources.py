@@ -112,7 +112,7 @@ def warned_kinds(app) -> set[str]:
 def test_the_table_in_the_guide_has_every_kind():
     rows = re.findall(
         r"^\| (?:Store|Queue|Task|Worker|Schedule) .*",
-        (ROOT / "docs/guides/monitoring/warnings.md").read_text(),
+        (ROOT / "docs/operating/monitoring.md").read_text(),
         re.MULTILINE,
     )
     assert {*re.findall(r"`(\w+)`", "".join(rows)), "not_checked"} == set(get_args(health.WarningKind))

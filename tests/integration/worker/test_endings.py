@@ -433,7 +433,7 @@ def test_the_sample_has_every_pool_and_every_ending() -> None:
 
 
 def test_the_migration_guide_lists_every_difference_from_celery() -> None:
-    section = (ROOT / "docs/reference/celery/differences.md").read_text().split("## How a task ends")[1].split("\n#")[0]
+    section = (ROOT / "docs/celery/differences.md").read_text().split("## How a task ends")[1].split("\n#")[0]
     rows = [line.replace("`", "").split(" | ")[:2] for line in section.splitlines() if line.startswith("| ")][1:]
     assert rows == [
         [f"| {', '.join(each.endings)}", "all" if each.pools == CELERY_POOLS else ", ".join(each.pools)]

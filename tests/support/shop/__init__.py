@@ -1,4 +1,4 @@
-"""A small shop that checks the promises at the top of `docs/reference/behaviour/reliability.md`.
+"""A small shop that checks the promises at the top of `docs/tasks/guarantees.md`.
 
 A *job* is a call that may become many messages, such as an order with a charge and a refund. An *incident* is something
 that happens to jobs, such as a deploy or a retry by an operator. A *plan* has the jobs and the incidents of one seed.

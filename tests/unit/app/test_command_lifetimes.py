@@ -33,7 +33,7 @@ def names_in(text: str) -> list[str]:
 
 def rows_of_the_guide() -> dict[str, list[str]]:
     """Return the effect and the lasting way of each command in the guide's table."""
-    guide = (ROOT / "docs/guides/operating/control.md").read_text()
+    guide = (ROOT / "docs/operating/control.md").read_text()
     section = guide.partition("## How long a command lasts")[2].partition("\n#")[0]
     rows = [line.strip("|").split("|") for line in section.splitlines() if line.startswith("| `")]
     return {name: [cell.strip() for cell in cells] for commands, *cells in rows for name in names_in(commands)}

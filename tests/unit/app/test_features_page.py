@@ -16,7 +16,7 @@ from celeriac._settings.defaults import SETTINGS
 from celeriac.web import webhooks
 from support.paths import ROOT
 
-PAGE = ROOT / "docs/reference/celery/features.md"
+PAGE = ROOT / "docs/celery/features.md"
 STATES = re.compile(r"yes|part|no|waits for \w.*")
 AREAS = {
     "Application and configuration",

@@ -179,7 +179,7 @@ def _summary(answer: SettingsReview) -> str:
     refused = bool(answer.error or answer.of("refused"))
     if refused:
         return "Correct the rejected settings; the rest can stay as they are."
-    return "This configuration loads, but some settings have no effect yet. See docs/reference/celery/features.md."
+    return "This configuration loads, but some settings have no effect yet. See docs/celery/features.md."
 
 
 def _describe(one: SettingFinding) -> str:

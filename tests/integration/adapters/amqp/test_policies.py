@@ -480,7 +480,7 @@ def test_a_worker_goes_on_without_room_for_any_further_queue(vhost, start, open_
 
 
 def test_the_exemption_in_the_guide_replaces_the_owners_policy(vhost):
-    (command,) = re.findall(r"rabbitmqctl (set_policy .*)", (ROOT / "docs/guides/brokers/rabbitmq.md").read_text())
+    (command,) = re.findall(r"rabbitmqctl (set_policy .*)", (ROOT / "docs/stores/rabbitmq.md").read_text())
     vhost.server.ctl(*shlex.split(command.replace("-p shop", f"-p {vhost.name}")))
     set_policy(vhost, {"expires": 500})
     exempt = {delays.QUEUES[3]: "quorum", "celeriac.front.q": "quorum", "q.dead": "classic", PARKED: "classic"}

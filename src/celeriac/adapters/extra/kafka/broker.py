@@ -81,7 +81,7 @@ _ERRORS: dict[int | None, type[CeleriacError]] = {
 
 
 class KafkaBroker(SimpleBroker):
-    """Queues as Kafka topics. docs/guides/brokers/other-systems.md lists the transport options."""
+    """Queues as Kafka topics. docs/stores/other-systems.md lists the transport options."""
 
     takes_several_urls = True
     handles_tls_options = True

@@ -57,7 +57,7 @@ Exit code: 0, or 1 if there is an error (with --strict, also a warning).
 _SKIPPED = frozenset({"node_modules", "site-packages", "build", "__pycache__"})
 _TESTS = frozenset({"test", "tests", "testing"})
 _REQUIRES_CELERY = re.compile(r"celery(?![\w.-])", re.IGNORECASE)
-_GUIDE = 'see "Installing the compatibility package" in docs/reference/celery/switching.md'
+_GUIDE = 'see "Installing the compatibility package" in docs/celery/switching.md'
 _KNOWN_DIFFERENCES = {
     "dvc-task": (
         "DVC's queue of experiments does not work on Celeriac, because it reads the files of kombu's transport; "
@@ -65,7 +65,7 @@ _KNOWN_DIFFERENCES = {
     ),
     "celery-redis-prometheus": (
         "On Celeriac, its queue length leaves out delayed tasks, and short tasks often get no queue label; "
-        "use the metrics of `celeriac console`, which docs/guides/monitoring/monitoring.md describes"
+        "use the metrics of `celeriac console`, which docs/operating/monitoring.md describes"
     ),
 }
 """By distribution: what differs from Celery although nothing in its source shows it, and the fix."""
