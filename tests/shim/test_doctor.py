@@ -141,7 +141,7 @@ from celery import Celery
 app = Celery("shop", broker="memory://")
 app.conf.beat_schedule = {"nightly": {"task": "shop.pay", "schedule": crontab(hour=2)}}  # warning: minute=0
 
-@app.task(bind=True, retry_backoff=True, burst=3)  # warning: without autoretry_for
+@app.task(bind=True, retry_backoff=True, burst=3)  # warning: it needs autoretry_for
 def pay(self):
     return self.request.retries or self.retry()
 

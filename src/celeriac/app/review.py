@@ -16,7 +16,6 @@ from celeriac._core.wire.serialization.registry import SERIALIZERS, find_seriali
 from celeriac._settings import Settings
 from celeriac._settings.default_store import Doubt
 from celeriac.app.annotations import ALL_TASKS
-from celeriac.app.unused_options import UNUSED_BACKOFF, has_unused_backoff
 from celeriac.schedules import describe_missing_minute
 
 _RETRY_OPTIONS = CALL_OPTIONS | {"args", "kwargs", "max_retries"}
@@ -144,8 +143,6 @@ def _review_task(app: AppLike, task: Any) -> Iterator[str]:
             "give it a soft_time_limit too"
         )
 
-    if has_unused_backoff(task):
-        yield UNUSED_BACKOFF
     retry_options = autoretry_option(task, "retry_kwargs") or ()
     yield from (f"in retry_kwargs, {text}" for text in _review_call_options(retry_options, _RETRY_OPTIONS))
 

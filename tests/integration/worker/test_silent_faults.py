@@ -103,7 +103,7 @@ from celeriac.exceptions import WorkerShutdown
 import os
 
 app = Celeriac("jobs")
-app.task(name="patient", retry_backoff=True)(lambda: None)
+app.task(name="patient", soft_time_limit=9, time_limit=5)(lambda: None)
 
 class Watchdog(bootsteps.StartStopStep):
     requires = {"celery.worker.components:Timer"}
@@ -132,7 +132,7 @@ def test_a_worker_warns_of_likely_mistakes_and_exits_with_any_code_that_a_step_c
         assert worker.process.wait(WAIT_S) == code
     finally:
         worker.kill_all()
-    assert worker.output().count("task patient: retry_backoff has no effect") == 1
+    assert worker.output().count("task patient: soft_time_limit (9 s) is above time_limit") == 1
 
 
 BILLING = """

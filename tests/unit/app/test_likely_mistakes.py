@@ -129,8 +129,6 @@ def entry(**fields):
 @pytest.mark.parametrize(
     ("options", "settings", "remark"),
     [
-        ({"retry_backoff": True}, {}, "retry_backoff has no effect without autoretry_for"),
-        ({"retry_backoff": True, "autoretry_for": (OSError,)}, {}, None),
         ({"soft_time_limit": 20}, {"task_time_limit": 10}, "soft_time_limit (20 s) is above time_limit (10 s)"),
         ({"soft_time_limit": 5, "time_limit": 10}, {}, None),
         ({"time_limit": 120}, {"task_soft_time_limit": 50}, "after 50 s; give it a soft_time_limit too"),

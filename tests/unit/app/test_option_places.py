@@ -221,5 +221,13 @@ def test_a_schedule_applies_or_is_named(place):
 
 
 @pytest.mark.parametrize("place", ["base_class", "task_class", "assignment"])
-def test_an_attribute_that_the_task_reads_is_its_own(place):
-    assert reports_of(place, {"timeout": 5, "colour": "red"}, lambda self: self.timeout) == []
+def test_an_attribute_that_is_no_option_gets_only_a_note(place):
+    task = declare(place, {"timeout": 5, "colour": "red"}, lambda self: self.timeout)
+    assert [finding.level for finding in check_attributes(task.app.tasks)] == ["note"]
+    assert list(review_app(task.app, task.app.tasks)) == []
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("other", [{"autoretry_for": (OSError,)}, {"durable": True}], ids=str)
+def test_a_backoff_that_is_used_is_not_named(place, other):
+    assert "retry_backoff" not in str(reports_of(place, {"retry_backoff": 5, **other}))

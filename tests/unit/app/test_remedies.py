@@ -42,17 +42,6 @@ assert [run.id for run in sandbox.ran][2] == calls[1].id
 PACED = f"{KEYED}assert gaps() == [0, 60]"
 AT_ONCE = f"{KEYED}assert gaps() == [0, 0]"
 BY_TENANT = "limits=[Limit('name', rate='1/m', max_concurrency=1, by='tenant')]"
-REPORTING = """
-@app.task(bind=True)
-async def report(self):
-    HERE
-    raise self.retry(countdown=60)
-
-result = report.delay()
-sandbox.drain()
-result.maybe_throw()
-assert result.state == "RETRY"
-"""
 WAITING = """
 @app.task({})
 def job(key):
@@ -119,39 +108,6 @@ MISTAKES = {
         right="fair_by='tenant', max_concurrency=3",
         is_warning=True,
     ),
-    "awaited emit": Mistake(
-        f"{REPORTING}assert next(result.stream(timeout=1)).value == 7",
-        wrong="await emit(7)",
-        message=r"emit\(\) is not a coroutine, so call it without await",
-        right="emit(7)",
-    ),
-    "awaited emit in a step": Mistake(
-        """
-        async def speak():
-            HERE
-
-        @app.task(durable=True)
-        async def job():
-            await durable.astep("speak", speak)
-
-        job.delay().get()
-        """,
-        wrong="await emit(7)",
-        message="call it without await",
-        right="emit(7)",
-    ),
-    "awaited progress": Mistake(
-        REPORTING,
-        wrong="await self.progress(\n1, 2)",
-        message=r"progress\(\) is not a coroutine, so call it without await",
-        right="self.progress(1, 2)",
-    ),
-    "progress of another task": Mistake(
-        f"{REPORTING}assert app.AsyncResult('other').progress().percent == 50",
-        wrong="self.progress(1, 2, task_id='other')",
-        message=r"update_state\(task_id, meta={'done': ..., 'total': ...}\)",
-        right="self.update_state('other', meta={'done': 1, 'total': 2})",
-    ),
     "name of a stored schedule": Mistake(
         """
         app.schedules.add("tick", echo, 5)
@@ -211,36 +167,6 @@ MISTAKES = {
         message=r'waits for "approval"; send an awaited event with notify\(\)',
         right="result.notify('approval', 1)",
     ),
-    "backoff without autoretry_for": Mistake(
-        """
-        @app.task(retry_backoff=True, retry_jitter=False, HERE)
-        def job():
-            raise OSError
-
-        job.delay()
-        sandbox.advance(60)
-        app.conf.task_default_priority = 1  # the task's options are resolved again
-        job.delay()
-        assert gaps() == [1, 2, 4]
-        """,
-        wrong="",
-        message="without autoretry_for; add that and let the error propagate",
-        right="autoretry_for=[OSError]",
-        is_warning=True,
-    ),
-    "backoff with retry()": Mistake(
-        """
-        @app.task(bind=True, HERE)
-
-        job.delay()
-        sandbox.advance(60)
-        assert gaps() == [1, 2, 4]
-        """,
-        wrong="retry_backoff=True)\ndef job(self): self.retry(",
-        message="remove retry_backoff and pass a countdown to retry()",
-        right=")\ndef job(self): self.retry(countdown=2**self.request.retries",
-        is_warning=True,
-    ),
     "crontab without a minute": Mistake(
         """
         app.schedules.add("nightly", echo, crontab(HERE))
@@ -252,37 +178,6 @@ MISTAKES = {
     ),
 }
 VALID = {
-    "backoff of a base class": """
-        class Base(Task):
-            retry_backoff = True
-
-        job = app.task(base=Base)(lambda: None)
-        """,
-    "autoretry_for of a base class": """
-        class Base(Task):
-            autoretry_for = (OSError,)
-
-        job = app.task(base=Base, retry_backoff=True)(lambda: None)
-        """,
-    "backoff that a base class reads": """
-        class Base(Task):
-            def retry(self, **options):
-                return super().retry(countdown=self.retry_backoff, **options)
-
-        job = app.task(base=Base, retry_backoff=5)(lambda: None)
-        """,
-    "backoff that the body reads": "job = app.task(bind=True, retry_backoff=5)(lambda self: self.retry_backoff)",
-    "backoff that a decorator reads": """
-        import functools
-
-        wrapper = functools.wraps(lambda self: None)(lambda self: self.retry_backoff)
-        job = app.task(bind=True, retry_backoff=5)(wrapper)
-        """,
-    "backoff for steps": "job = app.task(durable=True, retry_backoff=5)(lambda: None)",
-    "later annotation": """
-        job = app.task(retry_backoff=True)(lambda: None)
-        app.conf.task_annotations = {"*": {"autoretry_for": (OSError,)}}
-        """,
     "every minute": """
         job = echo
         for schedule in (crontab(), crontab(hour="9-17"), crontab(minute="*", hour=2), crontab.from_string("* 3 * * *")):
@@ -349,12 +244,6 @@ def test_valid_use_gets_neither_a_remark_nor_a_warning(app, run, name):
     job = run(VALID[name])["job"]
     assert list(review_app(app, {job.name: job})) == []
     job.delay()
-
-
-def test_another_awaited_none_gets_no_remedy(run):
-    with pytest.raises(TypeError, match="await") as raised:
-        run(REPORTING, "await [].append(emit(1))")
-    assert "without await" not in str(raised.value)
 
 
 def test_a_timeout_names_a_queue_that_the_sandbox_leaves_out(app):

@@ -20,12 +20,13 @@ from celeriac._settings.adapters import find_ineffective_options, make_entities
 from celeriac._settings.harmless import is_harmless
 from celeriac.app.base import Celeriac
 from celeriac.app.task_options import find_ineffective_task_options
-from celeriac.app.unused_options import attribute_definers, reads_attribute
 from celeriac.cli.commands.doctor.app_checks import location_of_task
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
 
 _PRIORITY_MAX = 9
 """The highest priority that every queue accepts."""
+_MODULES_OF_TASK = frozenset({"celeriac.app.task", "celeriac._client.options", "typing", "builtins"})
+"""Where `Task` and its bases are defined."""
 
 
 def check_options(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Iterator[Finding]:
@@ -79,23 +80,26 @@ def check_attributes(tasks: Mapping[str, Any]) -> Iterator[Finding]:
     """Report each attribute of a task or of its classes that looks like an option but has no effect.
 
     The application may use such a name for a purpose of its own. Workers therefore do not warn of these attributes, and
-    this check skips an attribute that the code of a task reads. An attribute that several tasks share is reported once.
+    a name that is no option gets only a note. An attribute that several tasks share is reported once.
     """
     # The key is the `id` of the object that holds the attribute, and the attribute's name. Tasks may share a base
     # class.
     tasks_by_attribute: dict[tuple[int, str], list[Any]] = defaultdict(list)
     for task in tasks.values():
-        for definer in attribute_definers(task):
+        for definer in _attribute_definers(task):
             for name, value in vars(definer).items():
                 if not name.startswith("_") and is_plain_data(value) and value is not None and value is not False:
                     tasks_by_attribute[id(definer), name].append(task)
     for (_, name), sharing_tasks in tasks_by_attribute.items():
-        advice = _attribute_advice(name, sharing_tasks)
-        if advice and not any(reads_attribute(task, name) for task in sharing_tasks):
+        if advice := _attribute_advice(name, sharing_tasks):
             task = sharing_tasks[0]
-            yield Finding(
-                "warning", "habit", f"task {task.name}: {name} has no effect: {advice}", location_of_task(task)
-            )
+            text = f"task {task.name}: {name} has no effect, unless your own code reads it: {advice}"
+            yield Finding("warning" if name in TASK_OPTIONS else "note", "habit", text, location_of_task(task))
+
+
+def _attribute_definers(task: Any) -> list[Any]:
+    """Return a task and those of its classes that an application has added to `Task`."""
+    return [task, *(cls for cls in task.__class__.__mro__ if cls.__module__ not in _MODULES_OF_TASK)]
 
 
 def _attribute_advice(name: str, tasks: Sequence[Any]) -> str:
@@ -113,10 +117,9 @@ def _attribute_advice(name: str, tasks: Sequence[Any]) -> str:
     if option.is_keyword and not is_passed and first._celeriac.preload_function is None:
         return "pass it to the decorator or to register_task()"
 
-    is_reported_by_workers = name == "retry_backoff" and name in vars(first.__class__)
     # `needs` names another option, without which this one has no effect. `is_added` means that Celery lacks this
     # option, so a program that was written for Celery may use the name for something else.
-    if not option.needs or option.is_added or is_reported_by_workers:
+    if not option.needs or option.is_added:
         return ""
     # In a durable task the option has an effect even without the other one, because it is the default for the steps.
     if any(task._celeriac.option(option.needs) or task._celeriac.is_durable for task in tasks):
