@@ -11,7 +11,7 @@ from celeriac import Celeriac, chord
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Ack, Bury, Message, Requeue, Settlement
-from celeriac._settings.adapters import worker_lease_s
+from celeriac._settings.addresses import worker_lease_s
 from celeriac_conformance.proxy import FaultyProxy
 from support.waiting import eventually
 

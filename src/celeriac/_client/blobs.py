@@ -22,7 +22,8 @@ from celeriac._core.model.stores.blobs import BLOB
 from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.model.times.clock import SystemClock
 from celeriac._settings import Settings
-from celeriac._settings.adapters import blob_folder, make_store
+from celeriac._settings.adapters import make_store
+from celeriac._settings.addresses import blob_folder
 from celeriac.adapters.registry import open_blob_folder
 
 BLOB_PREFIX = "celeriac-blob-"

@@ -16,7 +16,8 @@ from celeriac._core.model.ports import Broker
 from celeriac._core.model.stores.entities import Binding, Exchange, Queue, exchange_of, queue_of
 from celeriac._core.wire.headers import encode_mapping
 from celeriac._settings import Settings
-from celeriac._settings.adapters import broker_address, make_entities
+from celeriac._settings.addresses import broker_address
+from celeriac._settings.entities import make_entities
 from celeriac._settings.serializers import app_serializer
 
 

@@ -16,7 +16,7 @@ from celeriac._client.resolved import ResolvedOptions
 from celeriac._core.model.errors import BrokerRejected
 from celeriac._core.model.message import Message
 from celeriac._core.model.stores.urls import netloc
-from celeriac._settings.adapters import BrokerAddress
+from celeriac._settings.addresses import BrokerAddress
 
 BROKER_CHOICES = ("connection", "producer", "publisher")
 """The call options that choose a broker. The first that is given decides."""

@@ -57,7 +57,7 @@ from celeriac._core.system.processes import retain_heap
 
 if TYPE_CHECKING:
     from celeriac._client.async_producer import AsyncProducer
-    from celeriac._settings.adapters import BrokerAddress
+    from celeriac._settings.addresses import BrokerAddress
 
 T = TypeVar("T")
 

@@ -27,7 +27,7 @@ from celeriac._core.runtime.off_loop import call_with_queries, refuses_queries
 from celeriac._core.runtime.signals import after_task_publish, before_task_publish, task_sent
 from celeriac._core.wire import protocol1, protocol2
 from celeriac._core.wire.headers import STANDARD_HEADERS, parse_header_datetime, parse_headers_lenient
-from celeriac._settings.adapters import make_entities
+from celeriac._settings.entities import make_entities
 
 _OWN_PROPERTIES = frozenset({"correlation_id", "reply_to", "priority"})
 """Message properties that are fields of a call."""

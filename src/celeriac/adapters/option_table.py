@@ -34,7 +34,7 @@ FROM_THE_APP = _names("""
     base_dir lease_s connect_timeout_s durability result_expires_s dead_expires_s result_backend result_formats entities
     state is_state_optional state_namespace task_default_priority task_default_queue check_creation app_name
 """)
-"""The options that `celeriac._settings.adapters` derives from the settings. A transport option overrides them."""
+"""The options that `celeriac._settings.adapter_options` derives from the settings. A transport option overrides them."""
 
 COMMON_ADVICE = _advice(
     (

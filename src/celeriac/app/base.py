@@ -38,9 +38,7 @@ from celeriac._core.runtime.dispatch import Signal, StartupSignal
 from celeriac._core.system.fork import after_fork_each
 from celeriac._features.batches.task import batch_decorator
 from celeriac._settings import Settings
-from celeriac._settings.adapters import (
-    broker_address,
-)
+from celeriac._settings.addresses import broker_address
 from celeriac._settings.default_store import django_settings
 from celeriac._settings.django_changes import affects_connections, setting_names, watch_settings
 from celeriac._settings.sources import read_source, resolve

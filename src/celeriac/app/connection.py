@@ -16,7 +16,7 @@ from celeriac._core.model.errors import BrokerUnavailable
 
 if TYPE_CHECKING:
     from celeriac._core.model.ports import Broker
-    from celeriac._settings.adapters import BrokerAddress
+    from celeriac._settings.addresses import BrokerAddress
 
 _RETRIES_MAX = 100
 """The default number of connection retries, so that no program waits forever."""

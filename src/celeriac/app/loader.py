@@ -14,7 +14,8 @@ from celeriac._core.model.advice.tolerance import refuse_or_warn
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.rules.route import Router
 from celeriac._settings import Settings
-from celeriac._settings.adapters import broker_traits, make_entities
+from celeriac._settings.addresses import broker_traits
+from celeriac._settings.entities import make_entities
 from celeriac._settings.sources import read_source, resolve
 from celeriac.schedules.zones import zone_named
 

@@ -33,7 +33,7 @@ from celeriac._core.system.processes import (
     try_reap,
 )
 from celeriac._core.system.signals import Signals, set_alarm, set_handler, unblock
-from celeriac._settings.adapters import broker_url
+from celeriac._settings.addresses import broker_url
 from celeriac._settings.logs import log_options
 from celeriac.beat.scheduler import logger
 from celeriac.beat.service import Service, check_declared_entries, scheduler_class

@@ -66,7 +66,7 @@ from celeriac._core.wire.serialization.compression import get_compression
 from celeriac._core.wire.serialization.serializers import serializer_named
 from celeriac._core.wire.signatures import with_links
 from celeriac._settings import Settings
-from celeriac._settings.adapters import broker_url
+from celeriac._settings.addresses import broker_url
 from celeriac._settings.serializers import result_serializer
 from celeriac.canvas.results import build_result
 from celeriac.canvas.shared_chords import share_chords

@@ -18,7 +18,7 @@ from celeriac._core.model.workflows.chords import UNLOCK_TASK, SharedForm
 from celeriac._core.rules.workflow.start import BeginChord, SendCall, StartAction, counted_tasks, header_handle
 from celeriac._core.wire.signatures import plain
 from celeriac._settings import Settings
-from celeriac._settings.adapters import broker_url
+from celeriac._settings.addresses import broker_url
 from celeriac.adapters.table import broker_row
 
 _SHARED_BROKERS = ("redis", "amqp")

@@ -41,7 +41,7 @@ from celeriac._core.model.workflows.canvas import (
 from celeriac._core.rules.workflow.build import concatenate, keeps_own_id
 from celeriac._core.rules.workflow.start import freeze
 from celeriac._core.wire.signatures import KEYS
-from celeriac._settings.adapters import broker_url
+from celeriac._settings.addresses import broker_url
 from celeriac._state import get_current_app
 from celeriac.canvas.mapping import ExpressionMapping, as_expression, signature_if_task
 from celeriac.canvas.results import build_result

@@ -24,7 +24,7 @@ from celeriac._core.model.runs.context import Context, Run, get_current_run, que
 from celeriac._core.model.runs.shield import shielded
 from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.wire.records import ExtendedFields, RecordHead, ResultMeta, encode_failure, encode_state
-from celeriac._settings.adapters import backend_url
+from celeriac._settings.addresses import backend_url
 from celeriac._settings.serializers import result_serializer
 from celeriac.adapters.table import backend_row
 from celeriac.result.async_result import AsyncResult

@@ -48,7 +48,7 @@ from celeriac._core.runtime.signals import task_failure
 from celeriac._features.durable.journals.messages import is_continuation
 from celeriac._features.durable.journals.store import revoke_running
 from celeriac._features.durable.journals.views import read_journal
-from celeriac._settings.adapters import broker_url
+from celeriac._settings.addresses import broker_url
 from celeriac._settings.serializers import accepted_content
 from celeriac._state import use_as_current
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store

@@ -7,7 +7,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac._core.model.errors import BrokerMisconfigured
-from celeriac._settings.adapters import find_ineffective_options
+from celeriac._settings.ineffective import find_ineffective_options
 from support.waiting import eventually
 from support.workers import Site
 

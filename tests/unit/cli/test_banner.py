@@ -8,7 +8,7 @@ from msgspec import structs
 
 from celeriac._core.model.calls.policy import EnginePolicy, PoolPolicy
 from celeriac._core.model.runs.run import ResultPolicy
-from celeriac._settings.adapters import database_file
+from celeriac._settings.addresses import database_file
 from celeriac.cli.output.banner import (
     DURABILITY_DESCRIPTIONS,
     WIDTH,

@@ -10,8 +10,10 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac, Queue
-from celeriac._settings.adapters import backend_url, make_backend, make_broker, make_entities
+from celeriac._settings.adapters import make_backend, make_broker
+from celeriac._settings.addresses import backend_url
 from celeriac._settings.defaults import OLD_NAMES, SETTINGS
+from celeriac._settings.entities import make_entities
 from celeriac._settings.upgrade import review
 from celeriac.adapters.table import BACKENDS, Adapter
 from celeriac.beat.ping import PingResponder

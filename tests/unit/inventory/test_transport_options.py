@@ -11,7 +11,8 @@ import pytest
 from celeriac import Celeriac
 from celeriac._core.model.stores.tls import is_tls_option
 from celeriac._settings import Settings
-from celeriac._settings.adapters import find_ineffective_options, make_backend, make_broker
+from celeriac._settings.adapters import make_backend, make_broker
+from celeriac._settings.ineffective import find_ineffective_options
 from celeriac.adapters.option_table import BACKEND_OPTIONS, BROKER_OPTIONS, FROM_THE_APP
 from celeriac.adapters.table import BACKENDS, BROKERS, backend_row, broker_row
 from celeriac.exceptions import ImproperlyConfigured

@@ -9,7 +9,8 @@ from importlib.metadata import metadata
 import pytest
 
 from celeriac import Celeriac
-from celeriac._settings.adapters import broker_url, make_broker
+from celeriac._settings.adapters import make_broker
+from celeriac._settings.addresses import broker_url
 from celeriac.adapters.amqp.client.url import SCHEMES
 from celeriac.adapters.table import AMQP_SCHEMES, broker_row
 from celeriac.exceptions import BrokerMisconfigured

@@ -3,7 +3,7 @@
 import pytest
 
 from celeriac import Celeriac
-from celeriac._settings.adapters import broker_class, broker_traits
+from celeriac._settings.addresses import broker_class, broker_traits
 
 
 @pytest.mark.parametrize("url", ["sqlite:///jobs.db", "postgresql://localhost/jobs", "mysql://localhost/jobs"])

@@ -3,7 +3,7 @@
 import pytest
 
 from celeriac._settings import Settings
-from celeriac._settings.adapters import broker_url
+from celeriac._settings.addresses import broker_url
 
 
 @pytest.mark.parametrize(

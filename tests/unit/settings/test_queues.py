@@ -8,7 +8,7 @@ from celeriac import Binding, Broadcast, Celeriac, Exchange, Queue
 from celeriac._client.options import resolve_options_by_name
 from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.rules.prepare import prepare, prepare_retry
-from celeriac._settings.adapters import make_entities
+from celeriac._settings.entities import make_entities
 from celeriac.exceptions import ImproperlyConfigured, NoEffectWarning, QueueNotFound
 
 TASKS = Exchange("tasks", "topic")

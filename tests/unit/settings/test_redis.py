@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from celeriac import Celeriac
-from celeriac._settings.adapters import backend_options, broker_url, make_broker
+from celeriac._settings.adapter_options import backend_options
+from celeriac._settings.adapters import make_broker
+from celeriac._settings.addresses import broker_url
 from celeriac._settings.upgrade import review
 from celeriac.adapters.redis.client.url import SCHEMES
 from celeriac.adapters.table import REDIS_SCHEMES, backend_row, broker_row

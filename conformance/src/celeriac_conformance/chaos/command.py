@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, get_args
 import click
 
 from celeriac._core.model.stores.urls import parse_url
-from celeriac._settings.adapters import broker_url
+from celeriac._settings.addresses import broker_url
 from celeriac.cli.command import DeferredRun
 from celeriac.cli.extensions import StandaloneCommand
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError

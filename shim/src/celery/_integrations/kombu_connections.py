@@ -22,7 +22,8 @@ from celeriac._client.other_brokers import address_of
 from celeriac._core.model.errors import BrokerUnavailable, OperationalError
 from celeriac._core.model.ports import Broker, BrokerAdmin
 from celeriac._core.model.stores.urls import mask_url
-from celeriac._settings.adapters import BrokerAddress, broker_url, make_broker_at
+from celeriac._settings.adapters import make_broker_at
+from celeriac._settings.addresses import BrokerAddress, broker_url
 from celeriac.adapters.registry import BROKER_HOOKS
 from celeriac.adapters.table import broker_row
 from celeriac.app.base import Celeriac

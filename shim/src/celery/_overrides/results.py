@@ -12,7 +12,7 @@ from typing import Any
 
 from celeriac._core.wire.serialization import registry
 from celeriac._settings import Settings
-from celeriac._settings.adapters import backend_url, has_aliased_backend
+from celeriac._settings.addresses import backend_url, has_aliased_backend
 from celeriac._settings.serializers import RESULT_SERIALIZER_HOOKS
 from celeriac._state import get_current_app
 from celeriac.adapters.table import backend_row

@@ -16,7 +16,7 @@ from celeriac._core.model.message import strip_broker_headers
 from celeriac._core.model.runs.context import WITHOUT_MESSAGE, Context, get_current_run
 from celeriac._core.model.workflows.canvas import as_signatures
 from celeriac._settings import Settings
-from celeriac._settings.adapters import broker_address
+from celeriac._settings.addresses import broker_address
 from celeriac._state import get_current_app
 from celeriac.adapters.table import broker_row
 from celery._attributes import derived, extends

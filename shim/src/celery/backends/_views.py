@@ -15,7 +15,7 @@ from celeriac._core.model.ports import Backend
 from celeriac._core.model.states import READY_STATES
 from celeriac._core.model.stores.facts import BackendFacts
 from celeriac._core.wire.records import SAVED_GROUP
-from celeriac._settings.adapters import result_formats
+from celeriac._settings.result_formats import result_formats
 from celery.backends._adapter import CeleryBackendAdapter
 from celery.backends.base import BaseBackend, DisabledBackend
 

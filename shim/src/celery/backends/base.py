@@ -28,7 +28,7 @@ from celeriac._core.wire.exceptions import exception_from
 from celeriac._core.wire.records import stored_error
 from celeriac._core.wire.serialization.registry import SERIALIZERS
 from celeriac._core.wire.serialization.serializers import load_body, serializer_named
-from celeriac._settings.adapters import result_formats
+from celeriac._settings.result_formats import result_formats
 from celeriac._state import get_current_app, get_current_task
 from celeriac.app.base import Celeriac
 from celeriac.result import result_from_tuple

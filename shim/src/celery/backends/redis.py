@@ -15,7 +15,9 @@ from celeriac._core.execution.chords import UNPACK_HOOKS, UnpackEntry
 from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.states import EXCEPTION_STATES
 from celeriac._core.rules.workflow.chords import HeaderEntry, results_of
-from celeriac._settings.adapters import backend_options, backend_url, result_formats
+from celeriac._settings.adapter_options import backend_options
+from celeriac._settings.addresses import backend_url
+from celeriac._settings.result_formats import result_formats
 from celeriac.adapters.base.records import record_of
 from celeriac.adapters.base.tls import TlsOptions
 from celeriac.adapters.redis.client.url import RedisAddress

@@ -6,7 +6,7 @@ import os
 from typing import Any
 
 from celeriac._core.model.advice.tolerance import warn_no_effect
-from celeriac._settings.adapters import broker_address
+from celeriac._settings.addresses import broker_address
 from celeriac.adapters.table import broker_row
 from celeriac.app.base import Celeriac
 from celeriac.events.dispatcher import BUFFER_LIMIT, Dispatcher

@@ -25,7 +25,7 @@ class BaseAdapter(StoreAdapter):
 
     Args:
         url: The broker or backend URL.
-        options: The transport options, and those that `celeriac._settings.adapters` adds.
+        options: The transport options, and those that `celeriac._settings.adapter_options` adds.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:

@@ -12,7 +12,7 @@ from itertools import pairwise
 import click
 
 from celeriac._core.model.stores.urls import mask_url
-from celeriac._settings.adapters import backend_url, broker_url
+from celeriac._settings.addresses import backend_url, broker_url
 from celeriac.app.base import Celeriac
 from celeriac.cli.command import CliGroup, OverridableCommand
 from celeriac.cli.find_app import cwd_in_path

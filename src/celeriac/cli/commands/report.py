@@ -17,7 +17,7 @@ from celeriac import __version__
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
 from celeriac._core.model.stores.urls import mask_url
-from celeriac._settings.adapters import broker_url, database_file
+from celeriac._settings.addresses import broker_url, database_file
 from celeriac.cli.admin import open_operations
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError

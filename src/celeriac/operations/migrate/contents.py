@@ -24,7 +24,8 @@ from celeriac._core.model.stores.state_keys import ACCEPTED_PREFIX
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.serialization.serializers import PickleSerializer
 from celeriac._settings import Settings
-from celeriac._settings.adapters import failure_limits, result_formats
+from celeriac._settings.adapter_options import failure_limits
+from celeriac._settings.result_formats import result_formats
 
 BATCH_ITEMS = 200
 RECEIPT_KEEP_S = 8 * 86400.0

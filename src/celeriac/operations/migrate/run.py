@@ -39,7 +39,7 @@ from celeriac._core.model.ids import new_id
 from celeriac._core.model.ports import Backend, Broker, StateBackend
 from celeriac._core.model.ports.transfer import Role, StoredKey
 from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRegistry
-from celeriac._settings.adapters import worker_lease_s
+from celeriac._settings.addresses import worker_lease_s
 from celeriac.operations.migrate import contents
 from celeriac.operations.migrate.copying import Tally, copy_missing, differences
 from celeriac.operations.migrate.handover import hand_over_state

@@ -17,7 +17,7 @@ from sqlalchemy import orm
 
 from celeriac._core.model.errors import BackendMisconfigured
 from celeriac._settings import Settings
-from celeriac._settings.adapters import backend_url
+from celeriac._settings.addresses import backend_url
 from celeriac.app.base import Celeriac
 from celeriac.result.backend import STORE_CLASSES, ResultStore, write_state
 from celery._attributes import derived

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from celeriac._core.model.errors import CeleriacError
 from celeriac._settings import Settings
-from celeriac._settings.adapters import configured_store_names
+from celeriac._settings.addresses import configured_store_names
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Location
 
 _OUR_FILTER = re.compile(rb"^[^#\n]*celeriac\.contrib(\.| import )alembic", re.MULTILINE)

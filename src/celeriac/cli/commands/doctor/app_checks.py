@@ -21,7 +21,7 @@ from celeriac._core.model.errors import (
 from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
 from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.rules.options import ADDRESS, nearest, override_route
-from celeriac._settings.adapters import backend_url, broker_url, is_same_server
+from celeriac._settings.addresses import backend_url, broker_url, is_same_server
 from celeriac._settings.default_broker import URL_PARTS, is_used_part
 from celeriac._settings.defaults import SETTINGS
 from celeriac._settings.harmless import is_harmless

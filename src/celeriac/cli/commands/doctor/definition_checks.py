@@ -11,7 +11,7 @@ from typing import Any
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
 from celeriac._core.model.stores.urls import mask_url
-from celeriac._settings.adapters import broker_url
+from celeriac._settings.addresses import broker_url
 from celeriac.app.base import Celeriac
 from celeriac.app.review import review_app
 from celeriac.cli.commands.doctor.app_checks import location_of_task
@@ -30,7 +30,7 @@ for name in ("ROOT_URLCONF", "WSGI_APPLICATION"):
         __import__(path if name == "ROOT_URLCONF" else path.rpartition(".")[0])
 from celeriac._state import get_current_app
 from celeriac._core.model.stores.urls import mask_url
-from celeriac._settings.adapters import broker_url
+from celeriac._settings.addresses import broker_url
 print("\\n{_MARK}" + mask_url(broker_url(get_current_app().conf, for_writing=True)))
 """
 """Starts as the site's web process does, and prints where that would send tasks."""

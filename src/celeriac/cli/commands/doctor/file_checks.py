@@ -8,7 +8,7 @@ from contextlib import suppress
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.system.files import is_world_readable
 from celeriac._settings import Settings
-from celeriac._settings.adapters import backend_url, blob_folder, broker_url, database_file
+from celeriac._settings.addresses import backend_url, blob_folder, broker_url, database_file
 from celeriac.cli.commands.doctor.source_checks import Finding
 
 

@@ -10,7 +10,8 @@ from typing import Any
 
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.wire.serialization.serializers import BY_CONTENT_TYPE, SERIALIZERS, is_built_in, load_body
-from celeriac._settings.adapters import backend_url, result_formats
+from celeriac._settings.addresses import backend_url
+from celeriac._settings.result_formats import result_formats
 from celeriac._settings.serializers import accepted_content, app_serializer
 from celeriac.app.base import Celeriac
 from celeriac.cli.commands.doctor.app_checks import location_of_code, location_of_task

@@ -16,8 +16,9 @@ from celeriac._core.model.calls.introspection import is_plain_data
 from celeriac._core.model.calls.options import OPTIONS, TASK_OPTIONS
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.rules.options import advice_on_name, nearest_option
-from celeriac._settings.adapters import find_ineffective_options, make_entities
+from celeriac._settings.entities import make_entities
 from celeriac._settings.harmless import is_harmless
+from celeriac._settings.ineffective import find_ineffective_options
 from celeriac.app.base import Celeriac
 from celeriac.app.task_options import find_ineffective_task_options
 from celeriac.cli.commands.doctor.app_checks import location_of_task

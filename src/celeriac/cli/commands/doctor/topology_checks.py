@@ -13,7 +13,9 @@ from typing import Any, NamedTuple
 from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.stores.entities import Entities
-from celeriac._settings.adapters import backend_url, broker_url, make_entities, make_state
+from celeriac._settings.adapters import make_state
+from celeriac._settings.addresses import backend_url, broker_url
+from celeriac._settings.entities import make_entities
 from celeriac.app.base import Celeriac
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
 
