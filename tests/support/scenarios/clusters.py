@@ -51,7 +51,7 @@ def work_goes_on_without_each_server(
             eventually(condition, within_s)
         except pytest.fail.Exception:
             if may_hold_back:
-                pytest.xfail("RabbitMQ 3 may hold back delayed tasks after an election; see docs/stores/rabbitmq.md")
+                pytest.xfail("RabbitMQ 3 may hold back delayed tasks after an election; see docs/stores/failover.md")
             raise
 
     def send() -> None:

@@ -137,7 +137,7 @@ def test_running_tasks_return_when_their_workers_are_lost_with_a_real_node(open_
             lost.start()
             eventually(have_all_returned, 60)
             survivor.close()
-            pytest.xfail("RabbitMQ 3.10 kept a task until the node was back; see docs/stores/rabbitmq.md")
+            pytest.xfail("RabbitMQ 3.10 kept a task until the node was back; see docs/stores/failover.md")
         survivor.close()
 
 
