@@ -1,4 +1,4 @@
-"""Hooks, signals, routers and overrides receive what they do in Celery 5.7, except as the migration guide says."""
+"""Hooks, signals, routers and overrides receive what they do in Celery 5.7, except as `arguments_in_celery.md` says."""
 
 import json
 import re
@@ -106,10 +106,9 @@ def matches(name, patterns):
 
 
 def listed_differences():
-    """Yield the patterns of the scenarios, and one pattern of a name, for each name in the guide's table."""
-    guide = (ROOT / "docs/celery/differences.md").read_text()
-    section = guide.split("## What hooks receive")[1].split("\n#")[0]
-    _header, *rows = (line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| "))
+    """Yield the patterns of the scenarios, and one pattern of a name, for each name in the table."""
+    page = (ROOT / "tests/shim/arguments_in_celery.md").read_text()
+    _header, *rows = (line.strip("| ").split(" | ") for line in page.splitlines() if line.startswith("| "))
     for calls, names, _difference, _reason in rows:
         scenarios = tuple("*" if call == "any" else f"{call.replace(' ', '-')}*" for call in calls.split(", "))
         for name in re.findall(r"`(.+?)`", names):
@@ -117,7 +116,7 @@ def listed_differences():
             yield from ((scenarios, "".join(parts)) for parts in product(*choices))
 
 
-def test_the_guide_lists_exactly_the_differences_from_celery(tmp_path, redis_url):
+def test_the_table_lists_exactly_the_differences_from_celery(tmp_path, redis_url):
     if celery_python() is None:
         pytest.skip("real Celery is not installed; run `make peers`")
     hooks = set()

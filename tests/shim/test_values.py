@@ -128,13 +128,14 @@ OF_CALLS = {
     "retry_policy": POLICIES,
 }
 
+PAGES = ("tests/shim/values_in_celery.md", "docs/celery/differences.md")
 DIFFERENCES = {
     r".* 'soon'": "text that is no number, where a number is needed",
     r"\w+ (soft_)?time_limit -1": "a negative time limit",
     r"setting task_(soft_)?time_limit .*(7200|-1).*": "The sender's `task_time_limit` and `task_soft_time_limit` are not sent.",
     r"setting task_default_queue ''|route exchange (''|False|Exchange\(''\))": "an empty `task_default_queue`, or a route with only an exchange",
 }
-"""A pattern of the cases that differ, and the first cell of their row in the migration guide."""
+"""A pattern of the cases that differ, and the first cell of their row in one of `PAGES`."""
 
 
 def forms_of_setting(name: str) -> tuple[str, ...]:
@@ -178,10 +179,10 @@ def test_each_value_that_celery_accepts_has_the_same_effect_or_is_a_listed_diffe
     differing = [case for case in accepted if ours[case] != theirs[case]]
     unlisted = [case for case in differing if not any(re.fullmatch(pattern, case) for pattern in DIFFERENCES)]
     assert {case: (theirs[case], ours[case]) for case in unlisted} == {}
-    guide = (ROOT / "docs/celery/differences.md").read_text()
+    tables = "".join((ROOT / page).read_text() for page in PAGES)
     for pattern, row in DIFFERENCES.items():
         assert any(re.fullmatch(pattern, case) for case in differing), pattern
-        assert f"| {row} |" in guide
+        assert f"| {row} |" in tables
 
 
 def test_doctor_reports_the_doubtful_values_and_not_the_clear_ones(tmp_path):

@@ -105,7 +105,7 @@ NO_EFFECT = {"state": "SUCCESS", "calls": SUCCEEDS, "workflow": GOES_ON, "revoke
 FAILS_TWICE = "task_failure on_failure:no-exc_info after_return task_failure:no-exc_info"
 RETRIES = "on_retry:no-exc_info task_retry:no-exc_info"
 
-# The migration guide explains each of these, in the same order.
+# `endings_in_celery.md` explains each of these, in the same order.
 CELERY = [
     Difference(
         ["sys.exit"],
@@ -432,9 +432,9 @@ def test_the_sample_has_every_pool_and_every_ending() -> None:
     assert {ending for endings in SAMPLE.values() for ending in endings} == set(ENDINGS)
 
 
-def test_the_migration_guide_lists_every_difference_from_celery() -> None:
-    section = (ROOT / "docs/celery/differences.md").read_text().split("## How a task ends")[1].split("\n#")[0]
-    rows = [line.replace("`", "").split(" | ")[:2] for line in section.splitlines() if line.startswith("| ")][1:]
+def test_the_table_lists_every_difference_from_celery() -> None:
+    page = (ROOT / "tests/integration/worker/endings_in_celery.md").read_text()
+    rows = [line.replace("`", "").split(" | ")[:2] for line in page.splitlines() if line.startswith("| ")][1:]
     assert rows == [
         [f"| {', '.join(each.endings)}", "all" if each.pools == CELERY_POOLS else ", ".join(each.pools)]
         for each in CELERY
