@@ -1,4 +1,4 @@
-"""The table of features says what is so, as far as names tell."""
+"""The page of features says what is so, as far as names tell."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from celeriac.web import webhooks
 from support.paths import ROOT
 
 PAGE = ROOT / "docs/celery/features.md"
-STATES = re.compile(r"yes|part|no|waits for \w.*")
 AREAS = {
     "Application and configuration",
     "Tasks",
@@ -42,20 +41,25 @@ _ELSEWHERE = {
 }
 
 
-def _rows() -> Iterator[tuple[str, str, str, str]]:
+def _lines_under(heading: str) -> list[str]:
+    return PAGE.read_text(encoding="utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0].splitlines()
+
+
+def _supported() -> Iterator[tuple[str, str]]:
+    """Yield the area and the text of each item in the lists of supported features."""
     area = ""
-    section = PAGE.read_text(encoding="utf-8").split("\n## Features\n")[1].split("\n## ")[0]
-    for line in section.splitlines():
+    for line in _lines_under("Supported features"):
         if line.startswith("### "):
             area = line.removeprefix("### ")
-        elif line.startswith("| ") and not line.startswith("| Feature"):
-            feature, state, note = (cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1])
-            yield area, feature, state, note
+        elif line.startswith("- "):
+            yield area, line
 
 
 def test_each_feature_is_there_or_the_note_says_what_instead():
-    rows = [row for row in _rows() if row[0] in AREAS]
-    assert not [row for row in rows if not STATES.fullmatch(row[2]) or (row[2] in {"part", "no"} and not row[3])]
+    lines = [line for line in _lines_under("Missing and partial features") if line.startswith("| ")]
+    _header, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in lines)
+    assert rows
+    assert not [feature for feature, state, note in rows if state not in {"part", "no"} or not note]
 
 
 @pytest.fixture
@@ -83,7 +87,7 @@ def known(app) -> set[str]:
 
 
 def test_every_name_that_the_page_marks_as_supported_exists(known):
-    rows = [feature for area, feature, state, _ in _rows() if area in AREAS and state == "yes"]
+    rows = [feature for area, feature in _supported() if area in AREAS]
     named = {name for feature in rows for name in _NAME.findall(feature) if not name.isupper()}
     assert len(named) > 100
     assert not sorted(named - known)
