@@ -36,7 +36,7 @@ extra_css:
   - assets/site.css
 
 not_in_nav: |
-  /adr/
+  /design/
   /repository/
 
 validation:

@@ -40,7 +40,7 @@ _SESSION = re.compile(r'(<div class="language-console highlight")(>.*?</div>)', 
 _TAG = re.compile(r"<[^>]+>")
 
 _SEARCH_BOOSTS = {
-    "adr/": None,
+    "design/": None,
     "repository/README.md": 0.5,
     "repository/": None,
     "index.md": None,  # it mentions every subject, and would be found before the page that covers it

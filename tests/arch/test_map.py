@@ -1,4 +1,4 @@
-"""The pages that tell a reader where things are: ARCHITECTURE.md, the docstrings of packages, and the index of decisions."""
+"""The pages that tell a reader where things are: ARCHITECTURE.md, the docstrings of packages, and the design notes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from support.paths import ROOT
 
 ARCHITECTURE = ROOT / "ARCHITECTURE.md"
 ARCHITECTURE_BYTES_MAX = 15_000
-DECISIONS = ROOT / "docs" / "adr"
+DESIGN = ROOT / "docs" / "design"
 
 FEATURES = sorted(path.parent for path in PACKAGE.glob("_features/*/__init__.py"))
 FEATURE_HEADINGS = ("Stored keys", "Modules")
@@ -59,7 +59,7 @@ def test_the_tree_on_the_architecture_page_has_every_package_and_feature():
 
 
 def test_the_pages_for_contributors_name_only_paths_that_exist():
-    pages = [ARCHITECTURE, ROOT / "CONTRIBUTING.md", *DECISIONS.glob("*.md")]
+    pages = [ARCHITECTURE, ROOT / "CONTRIBUTING.md", *DESIGN.glob("*.md")]
     missing = {page.name: _missing_paths(page.read_text("utf-8")) for page in pages}
     assert {name: paths for name, paths in missing.items() if paths} == {}
 
@@ -107,7 +107,8 @@ def test_the_lower_layers_know_no_more_of_a_feature_than_they_did(feature):
 
 def test_the_source_cites_only_pages_and_headings_that_exist():
     citation = re.compile(r'(?:"([^"\n]+)" in )?(docs/[\w/-]+\.md)(?:#([\w-]+))?')
-    cited = {found for module in modules() for found in citation.findall(module.path.read_text("utf-8"))}
+    files = [*PACKAGE.rglob("*.py"), *PACKAGE.rglob("*.lua")]
+    cited = {found for file in files for found in citation.findall(file.read_text("utf-8"))}
     assert {page for _, page, _ in cited if not (ROOT / page).is_file()} == set()
 
     sections = {(page, anchor or manual.anchor_of(heading)) for heading, page, anchor in cited if heading or anchor}
@@ -115,16 +116,6 @@ def test_the_source_cites_only_pages_and_headings_that_exist():
     assert {(page, anchor) for page, anchor in sections if anchor not in manual.anchors_on(ROOT / page)} == set()
 
 
-def test_the_index_of_decisions_lists_each_once():
-    listed = re.findall(r"\]\((\d{4}-[\w-]+\.md)\)", (DECISIONS / "README.md").read_text("utf-8"))
-    assert sorted(listed) == sorted(path.name for path in DECISIONS.glob("0*.md"))
-
-
-def test_the_source_cites_only_decisions_that_exist():
-    numbers = {int(path.name[:4]) for path in DECISIONS.glob("0*.md")}
-    cited = {
-        (module.where, int(number))
-        for module in modules()
-        for number in re.findall(r"ADR\s+(\d+)", module.path.read_text("utf-8"))
-    }
-    assert {(where, number) for where, number in cited if number not in numbers} == set()
+def test_the_index_of_the_design_notes_lists_each_once():
+    listed = re.findall(r"\]\(([\w-]+\.md)\)", (DESIGN / "README.md").read_text("utf-8"))
+    assert sorted([*listed, "README.md"]) == sorted(path.name for path in DESIGN.glob("*.md"))

@@ -52,7 +52,7 @@ def names_in(file: Path) -> list[str]:
 
 def documented_members() -> Iterator[str]:
     """Yield the attributes of the classes in the API reference that a guide names in its code."""
-    guides = [file for file in DOCS.rglob("*.md") if file.parent.name not in ("adr", "api")]
+    guides = [file for file in DOCS.rglob("*.md") if file.parent.name not in ("design", "api")]
     code = [span for file in guides for span in re.findall(r"(?s)```.*?```|``.+?``|`[^`]+`", file.read_text("utf-8"))]
     words = set(re.findall(r"\b[A-Za-z]\w*", " ".join(code)))
     reference = "".join(file.read_text("utf-8") for file in DOCS.glob("reference/api/*.md") if file.stem != "web")
@@ -106,7 +106,7 @@ def test_the_guides_and_the_shop_import_only_public_modules():
 
 def test_no_guide_names_a_module_with_an_underscore_in_its_path():
     pages = [ROOT / "README.md", ROOT / "conformance/README.md", *DOCS.rglob("*.md")]
-    files = [file for file in [*pages, *(ROOT / "examples").rglob("*.py")] if file.parent.name != "adr"]
+    files = [file for file in [*pages, *(ROOT / "examples").rglob("*.py")] if file.parent.name != "design"]
     private_name = re.compile(r"\bceleriac(?:\.[a-z]\w*)*\._[a-z][\w.]*")
     assert [(file.name, name) for file in files for name in private_name.findall(file.read_text("utf-8"))] == []
 

@@ -50,7 +50,9 @@ def test_the_index_lists_every_page_of_the_manual_once(site):
     listed = _paths(site.navigation)
     assert len(listed) == len(set(listed))
     assert (
-        {path for path in site.pages if not path.startswith(("adr/", "repository/"))} <= set(listed) <= set(site.pages)
+        {path for path in site.pages if not path.startswith(("design/", "repository/"))}
+        <= set(listed)
+        <= set(site.pages)
     )
 
 
