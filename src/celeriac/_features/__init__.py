@@ -54,7 +54,7 @@ Adding a feature
    the short path of `_core/engine/plain.py`, on which no interceptor is asked.
 3. Keep the data in the state store, so that no adapter has to change, and add each family of keys to
    `_core/model/stores/state_keys.py`. A feature that needs code in every store, a new port or a new process needs a design
-   decision (ADR) that says why.
+   note in docs/design that says why.
 4. If the feature decides whether a message runs, write a `RunInterceptor` and return it from `run_interceptors` in
    `app/task_internals.py`. If the interceptor waits for a store, extend `has_blocking_interceptors` too. Import the
    feature inside the function, so that programs which do not use it do not load it.

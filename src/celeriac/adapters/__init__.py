@@ -36,7 +36,7 @@ Waking an idle worker
 
 An idle worker should start a new task at once, without polling all the time. `redis/wakeups.py`, `sql/wakeups.py` and
 `sqlite/wakeups.py` therefore wake it when a message arrives. If each message woke every worker, the cost of a task
-would grow with their number. On Redis and PostgreSQL, the workers with the same queues therefore take turns (ADR 59).
+would grow with their number. On Redis and PostgreSQL, the workers with the same queues therefore take turns (docs/design/redis.md).
 
 Outages
 -------
@@ -50,7 +50,7 @@ repeated. An adapter therefore lets no lease end for a while afterwards (`base/o
 `conformance/src/celeriac_conformance/fault_suite.py` tests this for each server.
 
 Unless ``state_backend`` is set, the result store is also the state store. The app has not asked for that, so an outage
-of this store must not stop the tasks that have no result (ADR 83). `base/circuit_breaker.py` makes requests to it fail
+of this store must not stop the tasks that have no result (docs/design/state.md). `base/circuit_breaker.py` makes requests to it fail
 at once, and `worker/node/deferred.py` keeps the outcomes that need it.
 
 Denied queues
@@ -64,7 +64,7 @@ Failover and the server's clock
 -------------------------------
 
 A failed server of a cluster often still looks alive. Every adapter with several servers therefore follows one rule: it
-leaves a server that does not serve, even if that server is reachable (ADR 62). The rule is implemented in
+leaves a server that does not serve, even if that server is reachable. The rule is implemented in
 `sql/hosts.py`, `redis/client/servers.py` and `amqp/client/cluster.py`. A Redis primary that is cut off from the majority
 goes on serving for some seconds, and `redis/client/replicas.py` keeps it from handing out tasks and confirming writes.
 
@@ -76,10 +76,10 @@ Several brokers with one state store
 
 Several brokers may share a state store, which then has to tell them apart. A URL cannot do that, because one broker has
 many. `base/identity.py` therefore records an identity for each address, and recognizes a broker at a new address by a
-marker that was added to it, such as the exchange of `amqp/markers.py` (ADR 80). A new broker or state store begins
+marker that was added to it, such as the exchange of `amqp/markers.py`. A new broker or state store begins
 without state. `base/left_behind.py` reports the stored periodic tasks and pauses that may have stayed with the old one.
 
-`base/scope.py` uses that identity to give each broker its own keys, which are its scope (ADR 84). Some keys, such as
+`base/scope.py` uses that identity to give each broker its own keys, which are its scope. Some keys, such as
 those of limits, must be common to all brokers. The table in `_core/model/stores/state_keys.py` says which, and every
 new family of keys needs a row there. Apps on one broker share a scope, so `beat/sharing.py` separates the runs of their
 periodic tasks.

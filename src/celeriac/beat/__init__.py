@@ -22,7 +22,7 @@ Terms
 Sending a periodic task
 -----------------------
 
-Any number of schedulers may run at the same time, so that none is a single point of failure (ADR 18).
+Any number of schedulers may run at the same time, so that none is a single point of failure (docs/design/features.md).
 `_core/rules/schedule/ticks.py` chooses the runs that are due, and `store_scheduler.py` sends them under a lock.
 
 If a scheduler dies before it has recorded what it sent, the next one sends those runs again. The worker therefore drops

@@ -1,4 +1,4 @@
-"""The records of runs where several apps declare one entry (ADR 84).
+"""The records of runs where several apps declare one entry (docs/design/state.md).
 
 The first app has the record under the entry's `run_key`. Each further app has one whose key ends with its name. The ids
 of runs and the lock against overlaps derive from that key. A stored entry, and any in a ``beat_namespace``, has one

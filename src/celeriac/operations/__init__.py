@@ -2,7 +2,7 @@
 
 The command line, the console and the endpoints in `web/` offer the same actions, and these should behave alike
 everywhere. Each action is therefore implemented once, in this package. The others only parse a request, call it and
-print the answer (ADR 40).
+print the answer (docs/design/operating.md).
 
 Each attribute of `Operations` is one class, whose methods are the actions on its subject. Read `waiting/queues.py` first
 as an example. Users import the types of arguments and results from this module. The classes are grouped as follows:

@@ -11,6 +11,6 @@ Repeated requests
 -----------------
 
 A client that gets no answer repeats its request, which must not start a second task. `operations/gateway/idempotency.py`
-recognizes the repetition by its idempotency key (ADR 49). If it is unknown whether the first message has reached the
+recognizes the repetition by its idempotency key (docs/design/features.md). If it is unknown whether the first message has reached the
 broker, the message is published again, and the worker drops the copy as it does for a periodic task.
 """

@@ -27,10 +27,10 @@ signals, and restarts a node that dies. It has no threads and no connections, so
 
 The node (`node/loop.py`) claims, dispatches and settles messages. It runs no task code. `node/build.py` assembles it
 for every kind of worker. It reports what happens to its *observers* (`observers/`), which are the log, events, the
-history, mail, metrics and signals (ADR 38).
+history, mail, metrics and signals (docs/design/worker.md).
 
 The children (`child/main.py`) run tasks in one of the pools of `_core/pools/`. A task may start other programs, so each
-child leads a process group, which is killed with it (ADR 17).
+child leads a process group, which is killed with it.
 
 Any of these processes may die. Delayed tasks, crash counts, revocations, pauses and dead letters are therefore kept in
 the broker or the state store.
@@ -40,7 +40,7 @@ Further threads of the node
 
 A *bootstep* is Celery's way for an application to add a component of its own to a worker. Such user code must not be
 able to stop the node's loop. Bootsteps, custom commands and the node's signals therefore run on one separate thread
-(`bootsteps/`), which the loop never waits for (ADR 19).
+(`bootsteps/`), which the loop never waits for.
 
 Two optional threads resize the pool (`autoscale.py`) and watch the source files (`autoreload.py`). With
 ``--http-port``, further threads serve the probes and the metrics (`probes.py`). In a worker with several pools, one
@@ -57,7 +57,7 @@ Pools that run in the main process
 ----------------------------------
 
 The solo, threads, gevent and eventlet pools are often chosen because an application's libraries do not survive a fork.
-With these pools, the main process therefore runs the tasks itself (`main_process.py`, ADR 33). It forks the supervisor,
+With these pools, the main process therefore runs the tasks itself (`main_process.py`). It forks the supervisor,
 which presents it to the node as a child (`main_child.py`).
 
 A task can then crash the main process. On the command line, that process therefore has a parent, the *launcher*
@@ -65,7 +65,7 @@ A task can then crash the main process. On the command line, that process theref
 inherited socket, the *rendezvous*.
 
 The *green* pools, gevent and eventlet, need a patched standard library, but the supervisor and the node need real
-threads. Only the process that runs a green pool is therefore patched (`_core/runtime/patching.py`, ADR 20).
+threads. Only the process that runs a green pool is therefore patched (`_core/runtime/patching.py`).
 
 With ``--single-process`` there is only the main process (`single_process.py`). Its main thread runs the tasks, and
 runs the iterations of the node's loop while it has no job (`_core/pools/inline.py`).
@@ -74,7 +74,7 @@ Workers without fork
 --------------------
 
 Windows has no fork, and on macOS a fork is unsafe after the app has been imported. On Windows, and by default on macOS,
-`spawning.py` therefore starts the node and the children as new interpreters (`WorkerConfig.spawns_all`, ADR 61). They
+`spawning.py` therefore starts the node and the children as new interpreters (`WorkerConfig.spawns_all`). They
 import the app again in `cli/spawned.py`, and every pool then runs in children. The setting ``worker_start="exec"``
 starts the children in the same way.
 

@@ -113,7 +113,7 @@ def test_a_countdown_does_not_wait_for_the_last_task_of_a_stopping_worker(site: 
 @pytest.mark.parametrize("countdown_s", [1, 2])
 def test_countdowns_start_on_time_although_workers_are_often_full(request, site: Site, countdown_s: int):
     if site.url.startswith("amqp") and countdown_s == 1:
-        reason = "the task waits in a worker, which may be full when it is due (ADR 81)"
+        reason = "the task waits in a worker, which may be full when it is due (docs/design/rabbitmq.md)"
         request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=False))
 
     for number in range(3):

@@ -25,7 +25,7 @@ Coroutines
 Start-up code may open connections that belong to one event loop, and that tasks use later. A coroutine task therefore
 runs on the loop that `_core/runtime/event_loop.py` shares with start-up code. The asyncio pool runs many coroutines on
 it at once (`_core/pools/asyncio.py`). Elsewhere, `coroutines.py` runs one at a time on the loop of its thread. If a
-base class of the task overrides `__call__`, `app/custom_call.py` runs the coroutine inside that method (ADR 36).
+base class of the task overrides `__call__`, `app/custom_call.py` runs the coroutine inside that method (docs/design/worker.md).
 
 A coroutine runs in *slices*, each from one suspension at an ``await`` to the next. `coroutine_interrupts.py` raises an
 interrupt in it, also between two slices.
@@ -53,8 +53,8 @@ last header task, `_core/rules/workflow/chords.py` decides whether the body runs
 
 A wide chord would cost one request for each header task. On Redis, SQLite and SQL databases, a prefork child whose next
 job is in the same chord therefore leaves the counting to `worker/node/chords.py`, which counts a batch before each
-commit (ADR 25).
+commit (docs/design/canvases.md).
 
 On some result stores, Celery's workers do not count as Celeriac's do. So that they can complete a chord there,
-`canvas/shared_chords.py` can send it in Celery's form instead (ADR 85).
+`canvas/shared_chords.py` can send it in Celery's form instead.
 """

@@ -23,7 +23,7 @@ Terms
 Enforcing a limit
 -----------------
 
-The engine holds a limited job until it may start (`_core/engine/limits.py`, ADR 21). A worker must not collect the
+The engine holds a limited job until it may start (`_core/engine/limits.py`, docs/design/limits.md). A worker must not collect the
 whole backlog, so it holds only the jobs that it expects to start soon. `_core/engine/admission.py` leaves the others in
 a lane, or returns them with a delay on a broker without lanes.
 
@@ -52,13 +52,13 @@ Lanes
 -----
 
 A worker sees a message only by claiming it, so it cannot be fair to tenants or keep the calls of one key in order. The
-broker therefore divides a queue into lanes (`_core/model/ports/lanes.py`, ADR 50). It serves the lanes in turn, and
+broker therefore divides a queue into lanes (`_core/model/ports/lanes.py`). It serves the lanes in turn, and
 keeps the order of an ordered lane by delivering one of its messages at a time.
 
 The sender chooses the lane of a call in `_client/lanes.py`. The name of the lane comes from `lanes.py`, and contains a
 digest of the call's key, which `keys.py` compares and hashes. Operators select lanes through
 `operations/waiting/selection.py`.
 
-Each store has its own implementation: `adapters/redis/lua/lanes.lua` on Redis (ADR 51), `adapters/sql/lanes.py` on SQL
-databases (ADR 52), and `adapters/sqlite/lanes.py` on SQLite.
+Each store has its own implementation: `adapters/redis/lua/lanes.lua` on Redis, `adapters/sql/lanes.py` on SQL
+databases, and `adapters/sqlite/lanes.py` on SQLite.
 """

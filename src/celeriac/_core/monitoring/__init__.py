@@ -31,7 +31,7 @@ destination, which is mail or a webhook (`warning_channels.py`), therefore has a
 Statistics of runs
 ------------------
 
-A record of every run would be too large to keep for long, so `worker/observers/stats.py` summarizes the runs (ADR 67).
+A record of every run would be too large to keep for long, so `worker/observers/stats.py` summarizes the runs (docs/design/operating.md).
 The summaries include the CPU time and the memory that `_core/pools/meters.py` reads in the child. `stats.py` bounds
 their size, `history/stats.py` stores them, and `operations/monitoring/stats.py` reads them.
 

@@ -1,4 +1,4 @@
-"""Summaries of runs that have a bounded size and can be added together (ADR 67).
+"""Summaries of runs that have a bounded size and can be added together (docs/design/operating.md).
 
 A task with `stats_by` has a summary for each value of that argument, such as each tenant. There may be any number of
 values, so a table keeps only the notable ones. Most of these are chosen by their *excess*: the time by which their runs

@@ -2,7 +2,7 @@
 
 The pools differ in how a process runs tasks, but the node should treat them all alike. Each pool therefore has a
 *host*: the main loop of a child, which takes jobs from the node, runs them, and sends their outcomes back. Pools never
-use a broker (ADR 2).
+use a broker (docs/design/worker.md).
 
 Read `pool.py` first, which is the node's side of all children, and then `prefork.py`, the default host. The other hosts
 are `threads.py`, `asyncio.py`, and `green.py` for gevent and eventlet. `custom.py` has the pool classes that users
@@ -30,7 +30,7 @@ Inspecting a running task
 -------------------------
 
 An operator may want to see the log lines and the stack of a task, especially if that task blocks its process. The node
-reads both through `inspection.py`, without disturbing the task (ADR 47). `_core/logs/capture.py` puts the log lines
+reads both through `inspection.py`, without disturbing the task (docs/design/operating.md). `_core/logs/capture.py` puts the log lines
 into memory that the node can read, and `worker/child/inspection.py` finds the stack. A coroutine that blocks its
 event loop is reported without being asked for (`loop_watch.py`).
 """

@@ -33,7 +33,7 @@ Annotated types
 ---------------
 
 A serializer such as JSON knows only a few types, but a task should receive the types that its annotations name. A codec
-converts between the two (`codec/codec.py`, ADR 89). `arguments.py` holds the codecs of a task's parameters and of its
+converts between the two (`codec/codec.py`, docs/design/features.md). `arguments.py` holds the codecs of a task's parameters and of its
 result.
 
 A message also contains other calls: the later steps of its workflow, its callbacks and the items of a map. A worker
@@ -54,7 +54,7 @@ Encrypted tasks
 ---------------
 
 The keys belong to an app, and `_settings/serializers.py` binds them to the serializer in `serialization/encryption.py`
-(ADR 54). The data of a task also appears outside its own message. `_client/encrypted_calls.py` therefore extends the
+(docs/design/security.md). The data of a task also appears outside its own message. `_client/encrypted_calls.py` therefore extends the
 encryption to its workflow, and `encrypted_results.py` to its result. `sealing.py` signs and encrypts stored values.
 
 Logs, events and displays must not reveal that data either. Any code that shows or stores the data of a task must first

@@ -1,4 +1,4 @@
-r"""Sealing stored values, so that someone without a key can neither change them nor move them (ADR 93).
+r"""Sealing stored values, so that someone without a key can neither change them nor move them (docs/design/security.md).
 
 A worker builds some messages from stored values. For example, it passes a recorded result on to the next step of a
 workflow. It signs or encrypts those messages with its own key, so whoever could write the stored values could have a

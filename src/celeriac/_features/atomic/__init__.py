@@ -11,7 +11,7 @@ the recorded value.
 
 A run reports an error only if it knows that nothing was committed. If it cannot tell, it returns its message to the
 queue, and the next delivery finds out. For the same reason the node never records a time limit, a revocation or a crash
-by itself: a child first looks for the record, and the task succeeds if there is one. ADR 57 explains this design, and
+by itself: a child first looks for the record, and the task succeeds if there is one. docs/design/features.md explains this design, and
 the locks that keep a frozen worker from committing late.
 
 Stored keys

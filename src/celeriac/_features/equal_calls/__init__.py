@@ -26,8 +26,8 @@ of its end (`replacements.py`).
 
 A sender takes a *shortcut* if nothing depends on the call and it is published at once. That is, the call has no given id,
 callback or workflow, is no retry, and is not sent in a transaction or in ``app.batch()``. A unique call is then not
-published if an equal one was, and its sender gets the result of that one (ADR 91). A debounced call is published with its
-delay and then entered in its burst, which a worker otherwise does when it first sees the call (ADR 94).
+published if an equal one was, and its sender gets the result of that one (docs/design/features.md). A debounced call is published with its
+delay and then entered in its burst, which a worker otherwise does when it first sees the call.
 
 Terms
 -----

@@ -1,4 +1,4 @@
-"""Whether the tasks that have replaced a call have ended (ADR 91).
+"""Whether the tasks that have replaced a call have ended (docs/design/features.md).
 
 A call that has replaced itself (`Task.replace`) goes on in other messages, its replacement. If its task is unique,
 debounced or periodic, equal calls or the next run of its schedule wait for those. Its result does not show their end:

@@ -1,13 +1,13 @@
 """The RabbitMQ broker and the ``rpc://`` and ``amqp://`` result stores, which are compatible with Celery's queues.
 
 RabbitMQ pushes messages to a consumer, and a message that waits in a queue cannot be changed. To record anything about
-a message, such as a delay or a crash, this adapter therefore publishes a copy and acknowledges the original (ADR 6).
+a message, such as a delay or a crash, this adapter therefore publishes a copy and acknowledges the original (docs/design/rabbitmq.md).
 If a crash leaves both a message and its copy, one is discarded only if the other was taken, and `dedupe.py` shows why
 some copy always runs. Revocations, pauses and failures are kept in the state store. Without one, revocations are kept
 in a queue (`revocations.py`), and failures become dead letters (`failure_letters.py`).
 
 Read `broker.py` first, and then `consumer/dispatch.py`, which has the states of a delivery. `client/` and `codec/` are
-Celeriac's own AMQP client, which takes the layouts of methods from pika (ADR 72). `messages/` converts messages to
+Celeriac's own AMQP client, which takes the layouts of methods from pika. `messages/` converts messages to
 AMQP's form.
 
 Terms
@@ -32,7 +32,7 @@ Prefetch
 --------
 
 The server pushes messages until the prefetch window of a consumer is full, but the number that a worker wants keeps
-changing. The window of a queue therefore widens and narrows, by the rules in `consumer/prefetch.py` (ADR 82).
+changing. The window of a queue therefore widens and narrows, by the rules in `consumer/prefetch.py`.
 
 To return a message may cost its position in the queue, so a worker does not search past the messages of a full pool, as
 it does on other brokers. Such a message stops its queue in that worker until the pool has room
@@ -43,7 +43,7 @@ Because the server pushes, an idle worker does not poll. `consumer/wakeups.py` l
 Delays
 ------
 
-A delayed message passes a due queue so that a task queue which refuses it holds up no other (`delays.py`, ADR 81). If
+A delayed message passes a due queue so that a task queue which refuses it holds up no other (`delays.py`). If
 its task queue has been deleted, it is parked. AMQP does not show the tasks that a full queue has refused, so they are
 counted in the state store (`refused.py`).
 
@@ -51,6 +51,6 @@ Queues under policies
 ---------------------
 
 A policy on the server may delete a queue that has not been used for some time, together with its messages. A background
-thread, which `consumer/node.py` starts, keeps such queues from expiring (`consumer/keep_alive.py`, ADR 78). The
+thread, which `consumer/node.py` starts, keeps such queues from expiring (`consumer/keep_alive.py`). The
 server logs each request for a missing queue as an error, so `catalog.py` records which of them exist.
 """

@@ -1,4 +1,4 @@
-"""The queue catalog, which says which of Celeriac's own queues exist, kept on the server as bindings (ADR 78).
+"""The queue catalog, which says which of Celeriac's own queues exist, kept on the server as bindings (docs/design/rabbitmq.md).
 
 Delay, due, front and dead-letter queues are created when a process first needs them, and workers must then keep them
 from expiring (`consumer/keep_alive.py`). AMQP cannot list queues, and the server logs each request for a missing one as

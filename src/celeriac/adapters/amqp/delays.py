@@ -1,4 +1,4 @@
-"""Server-side delayed delivery, routed by headers, because a policy can replace the routing key (ADR 81).
+"""Server-side delayed delivery, routed by headers, because a policy can replace the routing key (docs/design/rabbitmq.md).
 
 A delay is a number of seconds, with one header for each bit that is set. Level n consists of a queue with a time to live
 of 2**n seconds and an exchange. The exchange puts a message with the header of bit n into that queue, and passes any

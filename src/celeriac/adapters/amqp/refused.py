@@ -2,7 +2,7 @@
 
 When a delayed task is due, it passes the due queue of its task queue (`delays.py`). If the task queue is full and
 refuses it, the task waits in that due queue. The server tries again only after minutes, even if the task queue has long
-been empty. AMQP reports a due queue as empty meanwhile, so the count comes from the state store (ADR 81).
+been empty. AMQP reports a due queue as empty meanwhile, so the count comes from the state store (docs/design/rabbitmq.md).
 
 A queue is *bounded* if the app declares it with ``x-overflow: reject-publish``. Whoever sends it a delayed task adds a
 key to the state store, which sorts the keys by the time at which their tasks are due. Whoever receives the task removes

@@ -1,4 +1,4 @@
-"""The identity of a broker: the name under which a state store keeps all that belongs to it (ADR 80).
+"""The identity of a broker: the name under which a state store keeps all that belongs to it (docs/design/state.md).
 
 Several brokers may share one state store, so its keys have to name their broker. The address of a broker cannot serve
 as that name, because one broker may be reached under many addresses.

@@ -1,4 +1,4 @@
-"""The warnings about stored periodic tasks and pauses that an app no longer sees (ADR 80).
+"""The warnings about stored periodic tasks and pauses that an app no longer sees (docs/design/state.md).
 
 A state store keeps the state of each broker under the broker's identity (`celeriac.adapters.base.identity`). An app
 that changes to another broker or another state store therefore no longer sees its earlier state. Stored periodic tasks

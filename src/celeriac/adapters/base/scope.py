@@ -1,4 +1,4 @@
-"""The scope that separates the keys of several brokers in one state store (ADR 84).
+"""The scope that separates the keys of several brokers in one state store (docs/design/state.md).
 
 Some keys, such as those of limits, are common to all brokers. Others belong to one broker, and together are its scope.
 `celeriac._core.model.stores.state_keys` says by their prefixes which keys those are. `ScopedKv` appends to them a

@@ -6,8 +6,8 @@ install their drivers.
 
 The brokers are subclasses of `SimpleBroker` (`adapters/simple/broker.py`), and the result stores are subclasses of
 `KeyValueBackend` or `AtomicKeyValueBackend` (`adapters/base/key_value.py`). They contain only what is particular to
-their system (ADR 16). Read `ironmq.py` first for a short broker, and `s3.py` for a short result store.
+their system (docs/design/other-systems.md). Read `ironmq.py` first for a short broker, and `s3.py` for a short result store.
 
 The exception is `remote/`. ZeroMQ and Pyro store nothing themselves, so they only carry requests to the SQLite store of
-``celeriac serve`` (ADR 24).
+``celeriac serve``.
 """

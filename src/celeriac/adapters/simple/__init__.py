@@ -2,7 +2,7 @@
 
 Written directly against the ports, each broker would repeat the same rules for delays, counters and dead letters.
 `SimpleBroker` (`broker.py`) implements those rules once, and an adapter supplies only a few operations, such as
-sending, receiving and acknowledging (ADR 16). What a queue cannot hold goes to the state store: revocations,
+sending, receiving and acknowledging (docs/design/other-systems.md). What a queue cannot hold goes to the state store: revocations,
 pauses, failures and broadcasts.
 
 - The *system* is the queueing service, such as SQS, and the *queue hooks* are the operations that its adapter supplies.

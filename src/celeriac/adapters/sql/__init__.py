@@ -1,7 +1,7 @@
 """The broker and the result store in SQL databases such as PostgreSQL and MySQL, built on SQLAlchemy Core.
 
 An application that already has a database needs no further server for its tasks, and can send them in its own
-transactions. Each message is one row, which a worker claims with a lease instead of a lock (ADR 22).
+transactions. Each message is one row, which a worker claims with a lease instead of a lock (docs/design/sql.md).
 
 Read `schema.py` first, which has the tables, and then `messages.py`, which publishes, claims and settles. `dialects.py`
 has what differs between the databases, and `django.py` uses one of Django's databases for ``django://``. Leases,
@@ -30,7 +30,7 @@ PostgreSQL
 ----------
 
 A transaction consists of several short statements, and each would wait for a round trip to the server. On PostgreSQL
-they share one (`statements.py`, `pipeline.py`, ADR 69).
+they share one (`statements.py`, `pipeline.py`).
 
 MySQL
 -----

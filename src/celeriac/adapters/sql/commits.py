@@ -8,7 +8,7 @@ noted transactions have ended. The same statement *announces* those that have co
 An announcement only shortens a wait, so nothing waits for the thread, and it gives up at the first difficulty. A
 message whose sender exits, dies or freezes before the announcement is found by a consumer's probe (`wakeups.py`).
 
-See docs/adr/0028.
+See docs/design/sql.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The changes that wait for the commit of one of Django's transactions, such as a revocation (ADR 29).
+"""The changes that wait for the commit of one of Django's transactions, such as a revocation (docs/design/sql.md).
 
 A revocation or a change of a schedule that is requested inside ``atomic()`` must take effect only if the transaction
 commits. Such a *pending change* is a function that is called after the commit.

@@ -5,11 +5,11 @@ and the whole queue is sent when a reply is needed or the transaction commits. W
 statement at once.
 
 A transaction body may mix `submit` with the methods of its connection; the statements run in the order of the calls.
-See docs/adr/0069.
+See docs/design/sql.md.
 
 A pipeline also prepares the submitted statements, and the server plans each of them once. A table may be empty at that
 moment and long a second later, so the planner is told to use indexes whatever the size of a table. These settings end
-with the transaction. All other statements, such as counts and listings, are planned at each use (docs/adr/0101).
+with the transaction. All other statements, such as counts and listings, are planned at each use (docs/design/sql.md).
 """
 
 from __future__ import annotations

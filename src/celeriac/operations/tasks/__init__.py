@@ -5,5 +5,5 @@ asks the worker of a running task through `running.py`. `revoked_states.py` deci
 `durable.py` retries a failed durable task from a step.
 
 The tasks of one tenant are spread over the queues, the workers, the journals, the failures and the history.
-`listing.py` reads each of these with the same filter, and `revoking.py` revokes what it finds (ADR 102).
+`listing.py` reads each of these with the same filter, and `revoking.py` revokes what it finds (docs/design/operating.md).
 """

@@ -4,7 +4,7 @@
 matches a search or a key. `limits.py` shows and changes the limits for which tasks wait.
 
 A queue may be too long to read at once. `actions.py` therefore moves or deletes its tasks one page at a time, through
-the broker's `Backlog` (`_core/model/ports/backlog.py`, ADR 45). `adapters/redis/backlog.py` explains the cursors on
+the broker's `Backlog` (`_core/model/ports/backlog.py`, docs/design/operating.md). `adapters/redis/backlog.py` explains the cursors on
 Redis.
 
 A durable task that waits has a timer in its queue. If the wait ends early, the timer stays there although it no longer

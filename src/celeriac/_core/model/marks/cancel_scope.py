@@ -1,4 +1,4 @@
-"""Which revocations apply to a message (ADR 92).
+"""Which revocations apply to a message (docs/design/operating.md).
 
 A revocation ends one call and the work that runs in its name, but all that it stores is the id of that call and a time.
 A message therefore has a *cancel scope*, in the header ``cancel_scope``, with two things in it:

@@ -1,4 +1,4 @@
-"""The stamp on a call of a task with `unique_for` or `debounce` (ADR 91)."""
+"""The stamp on a call of a task with `unique_for` or `debounce` (docs/design/features.md)."""
 
 from __future__ import annotations
 

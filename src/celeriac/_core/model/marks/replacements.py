@@ -1,4 +1,4 @@
-"""Which replaced tasks are watched (ADR 91).
+"""Which replaced tasks are watched (docs/design/features.md).
 
 `celeriac._features.equal_calls.replacements` explains how the end of their replacement is found.
 """

@@ -1,4 +1,4 @@
-"""How a task that has used up its retries gets them again when an operator retries it (ADR 96).
+"""How a task that has used up its retries gets them again when an operator retries it (docs/design/operating.md).
 
 An operator requeues a failed message unchanged, because it may be signed. Its count of retries is therefore still at
 the limit. So the operator also leaves a grant in the state store. A run that is about to be refused a retry looks for a

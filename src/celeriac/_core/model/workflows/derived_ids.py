@@ -1,4 +1,4 @@
-"""The ids of the tasks in a workflow, which are all computed from one secret value, the seed (ADR 65).
+"""The ids of the tasks in a workflow, which are all computed from one secret value, the seed (docs/design/security.md).
 
 Whoever knows an id can read that result, so it must not be possible to compute one id from another without the seed.
 

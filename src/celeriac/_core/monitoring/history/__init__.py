@@ -1,11 +1,11 @@
 """The task history: a record of finished runs, which workers write to the state store (`worker_task_history`).
 
 Results can be read only by id, so they cannot tell an operator what has run. The history can be searched by time, task
-and state. It is kept in a store with sorted keys (ADR 23).
+and state. It is kept in a store with sorted keys (docs/design/operating.md).
 
 Read `layout.py` first, which describes those keys. `worker/observers/history.py` records the runs of a worker,
 `writer.py` stores them, and `search.py` reads them for `app.history`. `workflows.py` keeps the index of open and failed
-workflows in the same store (ADR 46).
+workflows in the same store.
 
 Terms
 -----

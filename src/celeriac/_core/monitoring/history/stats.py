@@ -1,4 +1,4 @@
-"""The summaries of runs in the state store: one key for each interval, which all workers add to (ADR 67).
+"""The summaries of runs in the state store: one key for each interval, which all workers add to (docs/design/operating.md).
 
 Time is divided into intervals of each length in `INTERVALS_KEPT`. An interval has up to three kinds of `SummaryTable`,
 each under a key of its own. One has the runs of all tasks, with a row for each task. One has the *discarded* calls,

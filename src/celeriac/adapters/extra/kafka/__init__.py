@@ -1,4 +1,4 @@
-"""The Apache Kafka broker. docs/adr/0071-kafka-consumer-groups.md explains its design.
+"""The Apache Kafka broker. docs/design/other-systems.md explains its design.
 
 - Kafka assigns each partition to one *Kafka member*, a consumer in the topic's group, which then owns it. It assigns
   them anew in a *rebalance* whenever a member joins or leaves.

@@ -10,7 +10,7 @@ local EXAMINED_MAX = 2000
 local CLAIM_RUN_MAX = 32 -- with shorter runs, the further commands would slow down the claim of small messages
 
 -- A server that dies while writing its append-only file may keep the first part of a request and replay it at a later
--- start (see docs/adr/0004). A removal by position would then hit other messages. So messages are removed from their
+-- start (see docs/design/redis.md). A removal by position would then hit other messages. So messages are removed from their
 -- lists last, when nothing is left to truncate. Before Redis 7, reading the end of a long list is slow, so they are
 -- popped at once.
 local removes_last = rawget(redis, 'REDIS_VERSION_NUM') ~= nil -- older versions of Redis do not define it

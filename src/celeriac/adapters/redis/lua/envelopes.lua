@@ -154,7 +154,7 @@ local function send_to_lane(own, queue, raw, now)
 end
 
 -- Return the order number of an envelope, or nil, and the index of the last byte before it. A message that was put into
--- its list from the front has an order number, and a list's front is sorted by them (see docs/adr/0035).
+-- its list from the front has an order number, and a list's front is sorted by them (see docs/design/redis.md).
 local function order_of(raw)
   local field, order = string.match(string.sub(raw, -40), '(, "celeriac_order": (%-?%d+)})$')
   return tonumber(order), #raw - (field and #field or 1)

@@ -1,4 +1,4 @@
--- Waking only some idle consumers for the lanes of a queue (see docs/adr/0059). Without these keys, all are woken.
+-- Waking only some idle consumers for the lanes of a queue (see docs/design/redis.md). Without these keys, all are woken.
 --   idle:<queue>       zset    the own channel of a consumer -> the time since which it has room and found no message
 --   all-woken:<queue>  string  exists for a while after a sender has woken all consumers
 --   woken-queues       set     the queues for which only some have been woken, until the next claim

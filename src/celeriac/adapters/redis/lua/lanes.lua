@@ -1,4 +1,4 @@
--- Storage of lanes (see docs/adr/0051). The envelope of a lane's message has an entry after its marker:
+-- Storage of lanes (see docs/design/limits.md). The envelope of a lane's message has an entry after its marker:
 --   <lane> <f for fair or o for ordered><level> <position: 16 hex digits, all 0 until it is stored>
 -- The level + comes before those of the lists, and is for the priority "high". Its messages without a lane are in the
 -- lane \/, which no name gives.

@@ -1,4 +1,4 @@
--- Change the rotation in which idle consumers of the same lists receive their wakeups (see docs/adr/0059).
+-- Change the rotation in which idle consumers of the same lists receive their wakeups (see docs/design/redis.md).
 -- KEYS: the prefix of Celeriac's own keys; the sorted set of the consumers' channels. The first has the turn.
 -- ARGV: the caller's channel; 'join', 'pass' to go last, 'skip' to remove the first, or 'leave'; the set's lifetime in
 -- seconds; the number of members below which nobody stands by; a random number.
