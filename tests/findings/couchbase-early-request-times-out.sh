@@ -6,7 +6,7 @@
 set -eu
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
-mock=$(dirname "$0")/../tests/support/servers/gocaves
+mock=$(dirname "$0")/../support/servers/gocaves
 go -C "$mock" build -o "$folder/gocaves" .
 GOCAVES_DATA=$(go -C "$mock" list -m -f '{{.Dir}}' github.com/couchbaselabs/gocaves)/mock/data
 export GOCAVES_DATA
