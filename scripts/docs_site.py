@@ -92,7 +92,7 @@ def _convert(source: Path) -> tuple[str, list[Path]]:
     text = _GENERATED.sub(lambda match: {"settings": settings_reference, "commands": cli_reference}[match[1]](), text)
     text = _ALERT.sub(lambda alert: f"!!! {alert[1].lower()}\n" + re.sub(r"(?m)^> ?", "    ", alert[2]), text)
     # GitHub renders Markdown inside an HTML table by itself. Python-Markdown needs an attribute on each element.
-    if source in {HOME, ROOT / "README.md"}:
+    if source == HOME:
         text = re.sub(r"<(table|tr|td)>", r'<\1 markdown="block">', text)
     # GitHub needs a bar in a table escaped even inside a code span. Python-Markdown would show the backslash.
     text = re.sub(r"(?m)^\|.*", lambda row: re.sub(r"`[^`]*`", lambda code: code[0].replace(r"\|", "|"), row[0]), text)

@@ -1,4 +1,4 @@
-"""On the timeline of the README's first example, a wait of days does not hide a step of seconds."""
+"""On the timeline of the example on the manual's home page, a wait of days does not hide a step of seconds."""
 
 from __future__ import annotations
 
@@ -60,6 +60,6 @@ def test_steps_of_seconds_are_wide_beside_a_wait_of_days(refunds, shop, page):
     assert min(bar["width"] for bar in (wait_bar, pay_bar, tell_bar)) > 30
     assert wait_bar["x"] < pay_bar["x"] < tell_bar["x"]
 
-    if folder := os.environ.get("SCREENSHOTS"):  # the picture of the README
+    if folder := os.environ.get("SCREENSHOTS"):  # the picture of the home page
         page.locator("#page").screenshot(path=Path(folder, "refund-timeline.png"))
     look(page, "refund")

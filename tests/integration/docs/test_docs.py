@@ -11,8 +11,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -30,7 +28,6 @@ pytestmark = pytest.mark.slow
 
 PROGRAMS = manual.examples("program", "sandbox")
 ALL_PAGES = sorted({*ROOT.glob("*.md"), *manual.PAGES})
-README = ROOT / "README.md"
 RUN_S = 50 * SCALE
 
 _FILE = re.compile(r"# (\w+\.py)\n")
@@ -53,8 +50,6 @@ class Code:
 
     modules: dict[str, str] = field(default_factory=dict)
     program: str = ""
-    pasted: str = ""
-    """The program as it is typed into a shell, with an empty line after each block."""
     commands: list[str] = field(default_factory=list)
 
     @property
@@ -72,7 +67,6 @@ def _read(markdown: str) -> Code:
                 code.modules[named[1]] = text
             else:
                 code.program += text
-                code.pasted += f"{text}\n"
         elif language == "console":
             code.commands += [line[2:] for line in text.splitlines() if line.startswith("$ ")]
     return code
@@ -187,8 +181,8 @@ with Sandbox(app) as sandbox:  # it has one slot
 """
 
 
-def test_the_first_example_of_the_readme_waits_takes_turns_and_pays_once_despite_a_kill(tmp_path: Path):
-    _, example = manual.BLOCK.findall(README.read_text(encoding="utf-8"))[0]
+def test_the_example_of_the_home_page_waits_takes_turns_and_pays_once_despite_a_kill(tmp_path: Path):
+    _, example = manual.BLOCK.findall((manual.DOCS / "index.md").read_text(encoding="utf-8"))[0]
     definitions, _, calls = example.rpartition("\n\n")
     (tmp_path / "billing.py").write_text(_BILLING)
     (tmp_path / "shop.py").write_text(definitions)
@@ -196,63 +190,6 @@ def test_the_first_example_of_the_readme_waits_takes_turns_and_pays_once_despite
     with _worker("shop", tmp_path):
         _run(["program.py"], tmp_path)
     assert (tmp_path / "ledger").read_text().splitlines() == ["paid 7", "told 7", "paid 8", "told 8"]
-
-
-def test_the_readme_can_be_pasted_into_a_python_shell(tmp_path: Path):
-    code = _read(README.read_text(encoding="utf-8"))
-    for name, text in code.modules.items():
-        (tmp_path / name).write_text(text)
-    with _worker(str(code.app_module), tmp_path):
-        done = subprocess.run(
-            [sys.executable, "-i", "-q"],
-            input=code.pasted,
-            cwd=tmp_path,
-            env=_environment(),
-            capture_output=True,
-            text=True,
-            timeout=RUN_S,
-            check=False,
-        )
-    assert 'File "<stdin>"' not in done.stderr, done.stderr
-    expected = _PRINTS.findall(code.program)
-    assert [line for line in done.stdout.splitlines() if line in expected] == expected
-
-
-_README_PROMISES = """
-import sqlalchemy
-
-database = sqlalchemy.create_engine(app.conf.broker_url.replace("postgresql:", "postgresql+psycopg:"))
-with database.begin() as connection:
-    connection.execute(text("CREATE TABLE credit (n int)"))
-charges = []
-charge = charges.append
-with Sandbox(app) as sandbox:
-    sandbox.crash_at("after_record", fulfil)
-    fulfil.delay(7)
-    sandbox.crash_at("after_body", add_credit)
-    add_credit.delay(5)
-    sandbox.advance("1 hour")
-    with database.begin() as connection:
-        assert (charges, connection.scalars(text("SELECT n FROM credit")).all()) == ([7], [5])
-    assert double.delay(4).get() == 8
-
-    *_, small = [export.delay(tenant, 1) for tenant in "aaab"]
-    assert sandbox.drain()[1].id == small.id
-    calls = [post.delay(1, 5), *(call_api.delay(customer, "/") for customer in "aab")]
-    sandbox.advance(1)
-    assert [call.ready() for call in calls] == [True, True, False, True]
-    calls = [reindex.delay("home", 1), reindex.delay("home", 2), store.delay({}), store.delay({})]
-    sandbox.advance(10)
-    assert [call.state for call in calls] == ["REVOKED", "SUCCESS", "SUCCESS", "SUCCESS"]
-"""
-
-
-def test_the_examples_of_the_readme_do_what_it_says(tmp_path: Path, postgres_url: str, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setenv("CELERY_BROKER_URL", postgres_url)
-    code = _read(README.read_text(encoding="utf-8"))
-    (tmp_path / "hello.py").write_text(code.modules["hello.py"])
-    (tmp_path / "program.py").write_text(code.program + _README_PROMISES)
-    _run(["program.py"], tmp_path)
 
 
 def test_the_guides_install_extras_from_a_clone():

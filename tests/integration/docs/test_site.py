@@ -35,13 +35,9 @@ def _paths(entries: list[dict]) -> list[str]:
     return [path for value in values for path in ([value] if isinstance(value, str) else _paths(value))]
 
 
-def test_the_home_page_has_the_tested_example_of_the_readme(site):
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    assert _CODE.search(site.pages["index.md"])[0] == _CODE.search(readme)[0]
-
-
-def test_the_home_page_and_the_changelog_name_the_version(site):
+def test_the_home_page_the_readme_and_the_changelog_name_the_version(site):
     assert f"This is version {__version__}. " in site.pages["index.md"]
+    assert f"This is version {__version__}, " in site.pages["repository/README.md"]
     assert f"\n## {__version__}\n" in site.pages["repository/CHANGELOG.md"]
 
 

@@ -1,4 +1,4 @@
-"""The first example of the README, with a payment and an email that take a moment. Its first email kills the process."""
+"""The example of the manual's home page, with a payment and an email that take a moment. Its first email kills the process."""
 
 import os
 import signal
