@@ -19,7 +19,7 @@ import task from "./pages/task.js";
 import tasks from "./pages/tasks.js";
 import workers from "./pages/workers.js";
 import workflows from "./pages/workflows.js";
-import { badge, card, empty, go, icon, ignoreSecondClicks, searchBox, url } from "./widgets.js";
+import { badge, card, empty, estimated, go, icon, ignoreSecondClicks, searchBox, url } from "./widgets.js";
 
 const PAGES = new Map(Object.entries({ overview, tasks, task, performance, "task-stats": taskStats, workflows, queues, queue, workers, schedules, limits }));
 const SECTIONS = { overview: "Overview", tasks: "Tasks", performance: "Performance", workflows: "Workflows", queues: "Queues", workers: "Workers", schedules: "Schedules", limits: "Limits" };
@@ -114,6 +114,7 @@ function draw() {
 
 function sidebar() {
   const counts = { queues: sum(page.depths.map((each) => each.ready)), tasks: sum(page.depths.map((each) => each.failed + each.dead)) };
+  const shown = (name) => (name === "queues" && page.depths.some((each) => each.is_estimate) ? estimated(compact(counts[name])) : compact(counts[name]));
   return [
     h("a.brand", { href: url("overview") }, h("img", { src: "static/icon.svg", alt: "" }), "Celeriac"),
     h(
@@ -124,7 +125,7 @@ function sidebar() {
           { href: url(name), "aria-current": page.view.section(page) === name && "page" },
           icon(name),
           label,
-          counts[name] > 0 && h("span.count", name === "tasks" ? { class: "alarm", title: "Failed tasks" } : { title: "Tasks that wait for a worker" }, compact(counts[name])),
+          counts[name] > 0 && h("span.count", name === "tasks" ? { class: "alarm", title: "Failed tasks" } : { title: "Tasks that wait for a worker" }, shown(name)),
         ),
       ),
     ),

@@ -2,7 +2,7 @@ import { chart, legend } from "../charts.js";
 import { h } from "../dom.js";
 import { count, duration, number, sentence, sum } from "../format.js";
 import { WORKFLOW_TABS } from "../scope.js";
-import { amount, awaited, badge, card, empty, go, historyHint, periodTabs, table, url, warnings } from "../widgets.js";
+import { amount, awaited, badge, card, depthCount, empty, estimated, go, historyHint, periodTabs, table, url, warnings } from "../widgets.js";
 import { outliers } from "./performance.js";
 
 const INTERVALS = { 5: "5 seconds", 60: "minute", 3600: "hour" };
@@ -29,7 +29,8 @@ function stats({ data: { activity, workers }, depths, hasDepths, info }) {
   const first = activity?.points.find((point) => total(point.runs));
   const rate = first && all / Math.max(activity.interval_s, activity.now - first.at);
   const of = (...fields) => (hasDepths ? sum(depths.flatMap((depth) => fields.map((field) => depth[field]))) : undefined);
-  const isDelayedEstimate = hasDepths && depths.some((depth) => depth.is_estimate);
+  const isEstimate = hasDepths && depths.some((depth) => depth.is_estimate);
+  const queued = (...fields) => (isEstimate ? estimated(number(of(...fields))) : of(...fields));
   // Like its tab, the tile has the failures that are kept, however old they are. A broker that keeps none leaves only the runs.
   const failed = info.keeps_failures
     ? stat("Failed", url("tasks", { tab: "failed" }), of("failed", "dead"), "kept for a retry", "bad")
@@ -39,8 +40,8 @@ function stats({ data: { activity, workers }, depths, hasDepths, info }) {
     stat("Succeeded", url("tasks", { tab: "succeeded" }), runs(SUCCEEDED), first && (rate < 1 ? `${count(rate * 60, "run")} a minute` : `${count(rate, "run")} a second`), "good"),
     failed,
     stat("Running", url("tasks", { tab: "running" }), of("running"), workers && count(workers.workers.length, "worker"), "busy"),
-    stat("Waiting", url("tasks", { tab: "waiting" }), of("ready", "blocked"), of("blocked") ? `${number(of("blocked"))} of them blocked` : "for a worker", "wait"),
-    stat("Delayed", url("tasks", { tab: "delayed" }), isDelayedEstimate ? `~${number(of("delayed"))}` : of("delayed"), "for an ETA or a retry", "muted"),
+    stat("Waiting", url("tasks", { tab: "waiting" }), queued("ready", "blocked"), of("blocked") ? `${number(of("blocked"))} of them blocked` : "for a worker", "wait"),
+    stat("Delayed", url("tasks", { tab: "delayed" }), queued("delayed"), "for an ETA or a retry", "muted"),
     stat("Dead letters", url("tasks", { tab: of("parked") && !of("dead") ? "parked" : "failed" }), of("dead"), hasDepths && `and ${count(of("parked"), "parked call")}`, "warn"),
   );
 }
@@ -87,7 +88,7 @@ function queueTotals({ depths, hasDepths, errors }) {
       cell: ({ queue, paused }) => h("div.inline", h("a.name.clip", { href: url("queue", { queue }) }, queue), paused && badge("Paused", "warn")),
     },
     ...Object.entries({ ready: "Ready", blocked: "Blocked", delayed: "Delayed", running: "Running" }).map(([field, title]) => (
-      { title, class: "number", width: 80, cell: (depth) => amount(depth[field]) }
+      { title, class: "number", width: 80, cell: (depth) => depthCount(depth, field) }
     )),
   ];
   return card("Queues", table(columns, [...depths].sort((a, b) => b.ready - a.ready).slice(0, TASKS_SHOWN)), h("span.faint", "Waiting tasks are ready or blocked"));

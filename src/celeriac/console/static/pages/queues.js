@@ -2,7 +2,7 @@ import { bulkAction } from "../bulk.js";
 import { chart } from "../charts.js";
 import { h } from "../dom.js";
 import { count, number, searchWord, sentence, span } from "../format.js";
-import { action, amount, awaited, badge, card, changedOr, empty, formAction, meter, stateStyle, table, tabs, taskCell, time, url } from "../widgets.js";
+import { action, amount, awaited, badge, card, changedOr, depthCount, empty, formAction, meter, stateStyle, table, tabs, taskCell, time, url } from "../widgets.js";
 
 /** The counts of a queue, each with the tab that lists its tasks. */
 const COUNTS = { ready: ["Ready", "waiting"], blocked: ["Blocked", "waiting"], delayed: ["Delayed", "delayed"], running: ["Running", "running"] };
@@ -41,13 +41,7 @@ const unknown = (title) => h("span.faint", { title }, "unknown");
 const NO_RATE = "Rates come from samples of the queue, which miss the tasks that pass through while it is nearly empty.";
 const rate = (value) => (value === null ? unknown(NO_RATE) : `${number(value)}/s`);
 
-function shownCount(depth, state) {
-  // Even no delayed tasks is an estimate, because some may be in the part of a long queue that was not read.
-  const isEstimate = depth.is_estimate && state !== "running" && (depth[state] > 0 || state === "delayed");
-  return isEstimate ? `~${number(depth[state])}` : amount(depth[state]);
-}
-
-const countLink = (depth, field) => h("a", { href: url("tasks", { tab: COUNTS[field][1], queue: depth.queue }) }, shownCount(depth, field));
+const countLink = (depth, field) => h("a", { href: url("tasks", { tab: COUNTS[field][1], queue: depth.queue }) }, depthCount(depth, field));
 
 const parkedLink = ({ queue, parked }) => parked > 0 && h("div", h("a", { href: url("tasks", { tab: "parked", queue }) }, `${number(parked)} parked`));
 
@@ -102,7 +96,7 @@ export const queues = {
     ];
     return [
       card(null, h("div.dense", table(columns, page.depths, (depth) => depth.queue))),
-      h("p.faint", "There are two kinds of waiting: ready tasks wait only for a worker, and blocked ones for a limit, their turn or the end of a pause. Delayed tasks wait for their ETA or a retry. Durable tasks that wait are under Workflows. Running tasks include those that a worker has claimed for its next free slot."),
+      h("p.faint", "There are two kinds of waiting: ready tasks wait only for a worker, and blocked ones for a limit, their turn or the end of a pause. Delayed tasks wait for their ETA or a retry. Durable tasks that wait are under Workflows. Running tasks include those that a worker has claimed for its next free slot. A count with ~ is an estimate, because a long queue is read only in part."),
       pausedTasks(page),
     ];
   },

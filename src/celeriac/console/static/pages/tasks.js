@@ -8,7 +8,7 @@ import { failureGroups, textsSource } from "../groups.js";
 import { filter, given, listCard, options, PAGE_SIZE, pager, searchFields } from "../list.js";
 import { sendButton } from "../send.js";
 import { TABS } from "../tabs.js";
-import { AGES, card, empty, filterBox, historyHint, queueLink, select, stateBadge, stateStyle, tabs, taskCell, url } from "../widgets.js";
+import { AGES, card, empty, estimated, filterBox, historyHint, queueLink, select, stateBadge, stateStyle, tabs, taskCell, url } from "../widgets.js";
 
 const OUTCOMES = ["SUCCESS", "FAILURE", "RETRY", "INTERRUPTED", "REVOKED"];
 
@@ -44,7 +44,7 @@ function searchBar(page) {
 function shownCount(found, tab) {
   if (!found) return h("b.zero", "…");
   if (found.error) return h("b.zero", { title: sentence(found.error) }, "?");
-  const text = { exact: number(found.count), at_least: `${number(found.count)}+`, about: `~${number(found.count)}` }[found.precision];
+  const text = { exact: number(found.count), at_least: `${number(found.count)}+`, about: estimated(number(found.count)) }[found.precision];
   if (!found.count) return h("b.zero", text);
   return h("b", { class: tab === "failed" && "toned bad" }, text);
 }
