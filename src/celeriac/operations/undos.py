@@ -50,6 +50,15 @@ def owing_journals_of(stored: StoredJournal, except_ids: Sequence[str] = ()) -> 
     return []
 
 
+def is_undoing(stored: StoredJournal) -> bool:
+    """Return whether a task has sent an undo and waits for it, or will send one next because its body is over."""
+    journal = stored.journal
+    is_due = (
+        journal.revocation == "cancel" or journal.body_end is not None or any(map(undone_block, journal.open_steps))
+    )
+    return is_due and journal.goes_on and bool(owing_journals_of(stored))
+
+
 def name_undos(owing_journals: Iterable[StoredJournal], task_id: str) -> list[str]:
     """Return texts such as ``"charge" (shop.refund)``, in the order in which a cancellation runs them: members first.
 

@@ -19,7 +19,8 @@ from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, Time, action, query
 from celeriac.operations import InvalidArgument
 from celeriac.operations.tasks.listing import Tab, TaskFilter
-from celeriac.operations.tasks.revoking import RevokeIds, RevokeMatching
+from celeriac.operations.tasks.revoking import RevokeIds
+from celeriac.operations.tasks.revoking_running import RevokeMatching
 
 _VALUES_SHOWN = 8
 

@@ -1,7 +1,8 @@
 """Revoking many tasks, as bulk actions.
 
-In the console's list of tasks, an operator either picks some rows (`RevokeIds`), or asks for all running tasks that
-match the filter (`RevokeMatching`). Both actions give each page of ids to `TaskOperations`, which makes the revocation.
+In the console's list of tasks, an operator either picks some rows (`RevokeIds`), or asks for all that match the filter:
+running tasks (`revoking_running.py`), or those in a queue (`waiting/cancelling.py`). Each action gives its pages of ids
+to `TaskOperations`, which makes the revocation.
 
 A revocation keeps a task from starting. With `terminate`, the workers are also asked to stop the tasks that they are
 running. These cases decide what an action reports:
@@ -12,6 +13,8 @@ running. These cases decide what an action reports:
 | It is durable, and has failed. | Counted, with a warning | The revocation ends it, so it cannot be retried. |
 | It is durable, and owes undos. | Counted, with a warning | A cancellation runs them, and a termination does not. |
 | It is durable, and has given up. Or it is to be cancelled, and only its undos are left. | Skipped | The revocation would not end it. |
+| It is to be cancelled, but has succeeded or is cancelled already. | Left out, with a warning | Nothing changes. |
+| It matches, and is an undo. | Left out, with a warning | Only its own id selects it (`dependents.py`). |
 | It matches, but was sent after the action began. | Left out | The operator has not seen it in the preview. |
 | The search cannot tell whether it matches. | Left out, with a warning | Only a certain match may be changed. |
 | Any other, even if its id is unknown | Counted | A revocation is stored without a search for the task. |
@@ -19,28 +22,22 @@ running. These cases decide what an action reports:
 
 from __future__ import annotations
 
-import time
+from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
 from celeriac._core.model.errors import BackendRejected
-from celeriac._core.model.ids import created_at
 from celeriac.operations.bulk import (
     PAGE_SIZE,
     BulkAction,
     BulkReport,
-    PlanRow,
     decode_cursor,
-    digest_of,
     distinct_ids,
     encode_cursor,
+    join_effects,
 )
-from celeriac.operations.messages import LISTED_MAX
-from celeriac.operations.subjects import shortened
 from celeriac.operations.tasks.details import TaskOperations
-from celeriac.operations.tasks.listing import TaskFilter, TaskList
-from celeriac.operations.waiting.selection import UNREADABLE
 
 _STATE_REFUSED = "it was cancelled and will not start, but the result store has refused its state REVOKED: {}"
 _NOT_TERMINATED = "it was cancelled, but no worker has confirmed that it terminated it"
@@ -66,59 +63,36 @@ class RevokeIds(BulkAction):
         return replace(report, cursor=encode_cursor(end) if end < len(self._ids) else None)
 
     def _revoke_page(self, ids: Sequence[str], *, dry_run: bool) -> BulkReport:
-        named_max = self._bounds.rows_max if dry_run else 0
-        return revoke_page(self._tasks, ids, terminate=self._terminate, dry_run=dry_run, named_max=named_max)
+        review = self._tasks.review_revocation(ids, terminate=self._terminate)
+        # A task that has ended is revoked again, which completes a revocation that was interrupted.
+        report = revoke_page(self._tasks, ids, terminate=self._terminate, dry_run=dry_run)
+        return self._bounds.trim(with_review(report, review))
 
 
-class RevokeMatching(BulkAction):
-    """Revokes the running tasks that match a filter. With `terminate`, it also stops them.
+def with_review(report: BulkReport, review: BulkReport) -> BulkReport:
+    """Return the report of `revoke_page` with the calls and the effects in a review, and without what that leaves out."""
+    reviewed = {row.id: row for row in review.rows}
+    rows = [
+        replace(reviewed[row.id], effect=join_effects([row.effect, reviewed[row.id].effect]))
+        for row in report.rows
+        if row.id in reviewed and row.id not in report.skipped
+    ]
+    left_out_rows = [row for row in review.left_out_rows if row.id not in report.skipped]
 
-    It leaves waiting tasks alone. The action that deletes those from their queue needs no revocation for each.
-    """
-
-    def __init__(self, tasks: TaskOperations, task_list: TaskList, selection: TaskFilter, *, terminate: bool) -> None:
-        self._tasks = tasks
-        self._task_list = task_list
-        self._selection = selection
-        self._terminate = terminate
-
-    def start(self) -> str:
-        """Return the cursor of the first page."""
-        return encode_cursor((time.time(), None))
-
-    def run_page(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
-        """Carry out one page. Its cursor has the time at which the action began, and the cursor of the list."""
-        began_at, list_cursor = decode_cursor(cursor, tuple[float, str | None])
-
-        # The cursor of the running tasks is an index, and the rows move up as tasks end, so a second page could miss
-        # some. The first page is therefore as large as possible.
-        page = self._task_list.page("running", self._selection, limit=LISTED_MAX, cursor=list_cursor)
-        # A generated id tells when its task was sent. For any other id, the start of the run is used.
-        earlier = [task for task in page.tasks if (created_at(task.id) or task.at or 0) <= began_at]
-        selected = {task.id: task for task in earlier if self._bounds.allows(task.id)}
-        report = revoke_page(self._tasks, [*selected], terminate=self._terminate, dry_run=dry_run)
-
-        def row_of(task_id: str, effect: str) -> PlanRow:
-            task = selected[task_id]
-            arguments = self._tasks.named_arguments(task.name, task.args, task.kwargs)
-            return PlanRow(task_id, task.name, shortened(arguments), effect)
-
-        warnings = {UNREADABLE: page.unreadable} if page.unreadable else {}
-        return replace(
-            report,
-            cursor=None if page.cursor is None else encode_cursor((began_at, page.cursor)),
-            warnings={**report.warnings, **warnings},
-            rows=[row_of(row.id, row.effect) for row in report.rows[: self._bounds.rows_max]],
-            planned=[digest_of(row.id) for row in report.rows],
-        )
+    return replace(
+        report,
+        count=len(rows),
+        warnings=dict(Counter(report.warnings) + Counter(review.warnings)),
+        rows=rows,
+        left_out_rows=left_out_rows,
+        left_out_count=len(left_out_rows),
+    )
 
 
-def revoke_page(
-    tasks: TaskOperations, ids: Sequence[str], *, terminate: bool, dry_run: bool, named_max: int = 0
-) -> BulkReport:
+def revoke_page(tasks: TaskOperations, ids: Sequence[str], *, terminate: bool, dry_run: bool) -> BulkReport:
     """Revoke the tasks of one page, or with `dry_run` only report on them."""
     # The journals are read first, because the revocation changes what they say.
-    report = tasks.preview_revocation(ids, terminate=terminate, named_max=named_max)
+    report = tasks.preview_revocation(ids, terminate=terminate)
     skipped = dict(report.skipped)
     revoked_ids = [task_id for task_id in ids if task_id not in skipped]
 

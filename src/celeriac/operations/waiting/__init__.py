@@ -5,7 +5,7 @@ matches a search or a key. `limits.py` shows and changes the limits for which ta
 
 A queue may be too long to read at once. `actions.py` therefore moves or deletes its tasks one page at a time, through
 the broker's `Backlog` (`_core/model/ports/backlog.py`, docs/design/operating.md). `adapters/redis/backlog.py` explains the cursors on
-Redis.
+Redis. `cancelling.py` reads a queue in the same way, and revokes the tasks that match.
 
 A durable task that waits has a timer in its queue. If the wait ends early, the timer stays there although it no longer
 stands for a task. Such a *spent timer* is left out of lists and counts.

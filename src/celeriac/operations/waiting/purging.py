@@ -6,18 +6,41 @@ arrived since the plan. If there are any, the planned tasks are therefore delete
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
+from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from celeriac._core.model.message import Message
-from celeriac._features.durable.journals.messages import is_continuation
-from celeriac.operations.bulk import PAGE_SIZE, PLANNED_MAX, BulkAction, BulkReport, digest_of, encode_cursor
+from celeriac._core.runtime.batches import batched
+from celeriac.operations.bulk import (
+    PAGE_SIZE,
+    PLANNED_MAX,
+    BulkAction,
+    BulkReport,
+    digest_of,
+    encode_cursor,
+    join_effects,
+)
 from celeriac.operations.connections import Connections
-from celeriac.operations.subjects import row_of_message
+from celeriac.operations.dependents import Dependents
+from celeriac.operations.subjects import row_of_message, unspent
 from celeriac.operations.tasks.details import TaskOperations
-from celeriac.operations.waiting.actions import BEGUN, Delete, WaitingFilter
+from celeriac.operations.waiting.actions import DeleteMatching, dropped_undos, effects_of_deletion
 
 _WHOLE_QUEUE = "The queue is purged as a whole, so the tasks that arrive before you confirm are deleted too."
+_UNDOS_UNSEEN = "Not all of its tasks could be read. Undos among the others are deleted without being named here."
+_SPENT = "it is the timer of a wait that has ended, so no task needs it"
+
+
+class _Loss(NamedTuple):
+    """What the deletion of one message means."""
+
+    message: Message
+    effects: Sequence[str]
+    drops_undo: bool
 
 
 class PurgeQueue(BulkAction):
@@ -56,18 +79,43 @@ class PurgeQueue(BulkAction):
 
         has_plan = self._bounds.planned is not None
         if has_plan and not all(self._bounds.allows(message.id) for message in self._messages()):
-            return Delete(self._connections, self._tasks, self._queue, WaitingFilter()).within(self._bounds).run()
+            return (
+                DeleteMatching(self._connections, self._tasks, self._queue, lambda _: True).within(self._bounds).run()
+            )
         return BulkReport(self._purge())
 
     def _plan(self) -> BulkReport:
         messages = [*islice(self._messages(), PLANNED_MAX + 1)]
+        losses = [loss for some in batched(messages, PAGE_SIZE) for loss in self._losses(some)]
+        losses.sort(key=lambda loss: not loss.drops_undo)  # only the first rows are shown
+
         rows = [
-            row_of_message(self._connections, message, BEGUN if is_continuation(message) else "")
-            for message in messages[: self._bounds.rows_max]
+            row_of_message(self._connections, loss.message, join_effects(loss.effects))
+            for loss in losses[: self._bounds.rows_max]
         ]
+        warnings = Counter(effect for loss in losses for effect in loss.effects if effect != _SPENT)
+        plan = BulkReport(len(messages), rows=rows, warnings=dict(warnings))
+
         if self._connections.broker().backlog is not None and len(messages) <= PLANNED_MAX:
-            return BulkReport(len(messages), rows=rows, planned=[digest_of(message.id) for message in messages])
-        return BulkReport(self._count_all(), rows=rows, notes=[_WHOLE_QUEUE])
+            return replace(plan, planned=[digest_of(message.id) for message in messages])
+        return replace(plan, count=self._count_all(), notes=[_WHOLE_QUEUE, _UNDOS_UNSEEN])
+
+    def _losses(self, messages: Sequence[Message]) -> Iterator[_Loss]:
+        live = unspent(self._connections, messages)
+        live_messages = set(map(id, live))  # the timers of one task share its id
+        unsent_undos = dropped_undos(self._connections, live, "a purge")
+        dependents = Dependents(self._connections)
+        dependents.read_ahead(live)
+
+        for message in messages:
+            if id(message) not in live_messages:
+                yield _Loss(message, [_SPENT], drops_undo=False)
+                continue
+
+            effects = [*effects_of_deletion(dependents, message)]
+            if message.id in unsent_undos:
+                effects.append(unsent_undos[message.id])
+            yield _Loss(message, effects, message.id in unsent_undos or bool(dependents.describe_undo(message)))
 
     def _messages(self) -> Iterator[Message]:
         """Yield the messages of the queue. There are none if the broker cannot be searched."""

@@ -10,6 +10,7 @@ sources:
 - `cancelled.py` has the other cancelled workflows, from the task history.
 
 `unstarted.py` finds the calls that a filter would select once they have started, for the plan of a cancellation.
+`members.py` finds the work of others in the workflows that it selects.
 `durable_steps.py` decides when a durable task and its canvas share one row.
 `model.py` has the values of the list, `matching.py` compares them with a filter, and `actions.py` cancels and retries.
 `calls.py` follows a durable task to the members that it waits for, and `progress.py` adds what those say to its row.

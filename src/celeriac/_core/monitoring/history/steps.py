@@ -73,13 +73,15 @@ class Successors(NamedTuple):
     steps: list[WorkflowStep]
     callers: list[Caller]
     """The durable tasks that wait for it or for one of those steps."""
+    signatures: Sequence[Leaf] = ()
+    """The signatures of the steps, which have their arguments."""
 
 
 def successors_of(request: RequestFields) -> Successors:
     """Like `following_steps`, with the durable tasks that have called the workflow."""
     walk = _walk_from(request)
     own = caller_of({"headers": request.headers})  # the request may itself be the report to a caller
-    return Successors(walk.steps, walk.callers if own is None else [own, *walk.callers])
+    return Successors(walk.steps, walk.callers if own is None else [own, *walk.callers], walk.signatures)
 
 
 def _walk_from(request: RequestFields) -> _Walk:
@@ -102,6 +104,7 @@ class _Walk:
     def __init__(self) -> None:
         self.steps: list[WorkflowStep] = []
         self.callers: list[Caller] = []
+        self.signatures: list[Leaf] = []
 
     def follow(self, signatures: Sequence[Any], after: tuple[str, ...]) -> tuple[str, ...]:
         """Collect signatures that run in sequence, and return the ids of the last tasks."""
@@ -120,6 +123,7 @@ class _Walk:
                 return after
 
             self.steps.append(WorkflowStep(task_id, expression.task, after))
+            self.signatures.append(expression)
             if (caller := caller_of(expression.options)) is not None:
                 self.callers.append(caller)
             for link in expression.links:
