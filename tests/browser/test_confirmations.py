@@ -255,3 +255,61 @@ def test_waiting_tasks_are_run_moved_cancelled_deleted_and_purged(orders, shop, 
     orders.start_worker("-c", "2", "-Q", "celery,unserved")
     eventually(lambda: not any(each.waiting or each.running for each in shop.operations.queues.list()), 4 * WAIT_S)
     await_ledger(orders, "mail", calls_of("early") + calls_of("moved") + GLOBEX)
+
+
+def test_select_all_on_waiting_cancels_every_page_but_no_refund(orders, shop, page, operator):
+    queues = shop.operations.queues
+    mail = shop.tasks["shop.mail"]
+    queues.pause_task("shop.refund")
+    orders.start_worker("-c", "2")
+    (order,) = send(shop, "order", ACME[:1])
+    await_workflows(shop, "suspended", 1)
+    order.revoke()
+    eventually(lambda: "shop.refund" in queues.count("celery").counts, WAIT_S)
+
+    queues.pause("celery")
+    (mail.si("acme", 0) | mail.si("zed", 0)).delay()
+    (mail.si("globex", 1) | mail.si("acme", 99)).delay()
+    send(shop, "mail", [("acme", number) for number in range(ROWS + 9)] + GLOBEX)
+
+    page.goto("#/tasks?tab=waiting&search=tenant%3Dacme")
+    page.get_by_label("Select all").click()
+    operator.press("Cancel all that match")
+    expect(operator.rows.first).to_contain_text(re.compile(r"later steps.*shop.mail\(tenant='zed'"))
+    operator.look("other tenants")
+    operator.read("Cancels 60 tasks", ROWS + 10)
+
+    operator.dialog.get_by_text("Left out: 2, of which 1 matches the filter").click()
+    expect(operator.left_out).to_contain_text(['the undo "charge" (shop.refund)', "Only its later step"])
+    operator.look("refund left out")
+    operator.accept("Cancelled 60 tasks.")
+
+    operator.press("Cancel all that match")
+    expect(operator.dialog.locator("h2")).to_have_text("There is nothing to cancel")
+    expect(operator.left_out.filter(has_text="already")).to_have_count(ROWS + 10)
+    operator.look("nothing to cancel")
+    operator.press("Back")
+
+    page.goto("#/queue?queue=celery")
+    operator.press("Purge")
+    expect(operator.dialog.locator(".touched tbody tr", has_text="shop.refund").first).to_contain_text("undo")
+    operator.look("purge with a refund")
+    operator.press("Back")
+
+    queues.resume_task("shop.refund")
+    queues.resume("celery")
+    await_ledger(orders, "refund", ACME[:1])
+    await_ledger(orders, "mail", [("acme", 99), ("globex", 0), ("globex", 1)])
+
+
+def test_the_counts_of_a_queue_of_large_messages_are_marked_as_estimates(shop, page):
+    send(shop, "mail", [("x" * 200_000, number) for number in range(100)])
+
+    for address, places in (
+        ("#/overview", [".stat:has-text('Waiting')", "tr:has-text('celery')", "nav a:has-text('Queues')"]),
+        ("#/queues", ["tr:has-text('celery')"]),
+        ("#/tasks?tab=waiting", [".states a:has-text('Waiting')"]),
+    ):
+        page.goto(address)
+        for place in places:
+            expect(page.locator(place).get_by_title("An estimate").first).to_have_text("~100")

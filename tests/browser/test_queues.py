@@ -78,8 +78,7 @@ def test_a_task_in_a_queue_offers_cancel_first(shop, page, tab, options):
     send(shop, ["acme"], task_id="order-1", **options)
     page.goto(f"#/tasks?tab={tab}")
     first = page.locator(".card header button").first
-    expect(first).to_have_text("Cancel selected")
-    expect(first).to_be_disabled()
+    expect(first).to_have_text("Cancel all")
     look(page, f"cancel-{tab}")
 
     page.locator("tbody").get_by_label("Select").check()

@@ -106,6 +106,12 @@ def delete(
     return answer_bulk(_selected(cluster, cluster.operations.queues.deleting, queue, ids, match), page)
 
 
+@action("queues/cancel")
+def cancel(cluster: Cluster, match: _Match, queue: Name | None = None, page: BulkPage | None = None) -> dict[str, Any]:
+    """Cancel the waiting tasks that `match`. Those with certain ids are cancelled with ``tasks/revoke``."""
+    return answer_bulk(_matching(cluster, cluster.operations.queues.cancelling, queue, match), page)
+
+
 @action("queues/run-now")
 def run_now(
     cluster: Cluster,
@@ -135,16 +141,8 @@ def _selected(
     if bool(ids) == (match is not None):
         raise InvalidArgument("ids", "give either a list of task ids, or `match`, which may be {} for all")
 
-    # Selected by a filter, in one queue or in all.
     if match is not None:
-        selection = WaitingFilter(**asdict(match))
-        if queue is not None:
-            return make_action(queue, selection)
-        # `DELETING_QUEUE` is an internal queue that holds deleted tasks until their states are stored.
-        names = [
-            each.queue for each in cluster.operations.queues.list() if each.queue not in {except_in, DELETING_QUEUE}
-        ]
-        return InEachQueue(names, lambda name: make_action(name, selection))
+        return _matching(cluster, make_action, queue, match, except_in=except_in)
 
     # Selected by ids: either a mapping from queues to ids, or a list together with `queue`.
     if isinstance(ids, dict) and queue is None:
@@ -152,6 +150,24 @@ def _selected(
     if isinstance(ids, dict) or queue is None:
         raise InvalidArgument("ids", "give either `queue` and a list of ids, or the ids by the names of their queues")
     return make_action(queue, ids)
+
+
+def _matching(
+    cluster: Cluster,
+    make_action: Callable[[str, WaitingFilter], BulkAction],
+    queue: str | None,
+    match: _Match,
+    *,
+    except_in: str | None = None,
+) -> BulkAction:
+    """Like `_selected`, for a filter."""
+    selection = WaitingFilter(**asdict(match))
+    if queue is not None:
+        return make_action(queue, selection)
+
+    # `DELETING_QUEUE` is an internal queue that holds deleted tasks until their states are stored.
+    names = [each.queue for each in cluster.operations.queues.list() if each.queue not in {except_in, DELETING_QUEUE}]
+    return InEachQueue(names, lambda name: make_action(name, selection))
 
 
 @action("queues/pause", typed=["key"])

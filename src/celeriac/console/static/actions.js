@@ -46,9 +46,9 @@ export const deleteQueuedButton = (page, body, which) =>
     consequence: "They are deleted from their queues, and run no undo. Their state becomes Cancelled.",
   });
 
-export const cancelButton = (page, body, which) =>
+export const cancelButton = (page, body, which, path = "tasks/revoke") =>
   button(page, `Cancel${which}`, {
-    path: "tasks/revoke", body, verb: "Cancel", done: "Cancelled",
+    path, body, verb: "Cancel", done: "Cancelled",
     consequence: "A task that has not started will not run, and a durable task that has begun stops after its current step. Any other run is not interrupted.",
   });
 

@@ -34,18 +34,18 @@ function idsByQueue(rows) {
   return Object.fromEntries(queues.map((queue) => [queue, rows.filter((task) => task.queue === queue).map((task) => task.id)]));
 }
 
-/** In a queue, only checked tasks can be cancelled, because each cancellation is stored. The button is there before any is checked. */
-function cancelQueuedButton(page, rows) {
+/** On a broker that cannot search its queues, only the tasks in view can be cancelled. The button is there before any is checked. */
+function cancelInViewButton(page, rows) {
   const checked = rows ?? (isAllSelected(page) && page.data.list.tasks);
   if (checked) return cancelButton(page, bodyOf(checked), ` ${checked.length} selected`);
   return page.info.actions.includes("tasks/revoke") && h("button", { disabled: true, title: "Check the tasks that you want to cancel" }, "Cancel selected");
 }
 
 const queuedActions = (state) => (page, rows, { queue, task, search }, which) => {
-  const cancel = cancelQueuedButton(page, rows);
-  // A broker that cannot change its messages can still cancel them.
-  if (!page.data.list.can_change) return [cancel];
+  if (!page.data.list.can_change) return [cancelInViewButton(page, rows)];
+
   const body = rows ? { ids: idsByQueue(rows) } : { queue, match: { state, task, search } };
+  const cancel = rows ? cancelButton(page, bodyOf(rows), which) : cancelButton(page, body, which, "queues/cancel");
   return [cancel, state === "delayed" && runNowButton(page, body, which), moveButton(page, body, which), deleteQueuedButton(page, body, which)];
 };
 
