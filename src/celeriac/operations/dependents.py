@@ -176,16 +176,16 @@ def describe_others(words: Search, calls: Mapping[str, ShownCall]) -> str:
 
 
 def _is_of_others(words: Search, call: ShownCall) -> bool:
-    """Return whether a call fails a search. Under ``tenant=acme``, one that has no tenant works for nobody else."""
+    """Return whether a call fails a search. Under ``tenant=acme``, one that is given no tenant works for nobody else."""
     if words.compare(call.task, call.args, call.kwargs) is not Match.NO:
         return False
 
+    defaults = words.arguments(call.task, "()", "{}")
     arguments = words.arguments(call.task, call.args, call.kwargs)
+    given = {name: value for name, value in arguments.items() if value not in {_EARLIER_RESULT, defaults.get(name)}}
     if not words.values:
-        return any(value != _EARLIER_RESULT for value in arguments.values())
-    return any(
-        arguments.get(name.partition(".")[0], value) not in {value, _EARLIER_RESULT} for name, value in words.values
-    )
+        return bool(given)
+    return any(given.get(name.partition(".")[0], value) != value for name, value in words.values)
 
 
 def _title_of(words: Search, call: ShownCall) -> str:

@@ -299,7 +299,11 @@ def test_deleting_ends_the_wait_for_a_task_its_chain_and_its_chord(app, drain):
         chord([export.s(tenant="acme") | export.s(), export.s()], export.s()).delay(),
     ]
     action = operations.deleting("celery", ACME)
-    assert list(action.preview().warnings.values()) == [3]
+    assert action.preview().warnings == {
+        "the later steps that depend on it are stopped too": 3,
+        "no error callback runs": 3,
+        "it is in a chord, whose other members go on, but whose body does not run for any of them": 2,
+    }
     assert (action.run().count, len(drain(app))) == (4, 2)
     for result in results:
         with pytest.raises(TaskRevokedError, match="deleted from queue 'celery'"):
