@@ -101,6 +101,27 @@ def test_limits_hold_and_other_tasks_pass(cluster, tmp_path):
         assert lines(tmp_path / "unique") == ["7"]
 
 
+@pytest.mark.one_store
+def test_the_calls_of_full_keys_start_when_another_worker_gives_up_their_permits(cluster, tmp_path):
+    jobs, start = cluster
+    users = range(30)
+    (holder,) = start(1, slots=len(users), options=("-P", "asyncio", "-Q", "long"))
+    start(1)
+    for user in users:
+        jobs.one_each.apply_async((user, True), queue="long")
+    eventually(lambda: len(lines(tmp_path / "one_each")) == len(users))
+
+    time.sleep(1)  # from then on, the permits count as held for long
+    for user in (*users, "open"):
+        jobs.one_each.delay(user)
+    eventually(lambda: "open" in lines(tmp_path / "one_each"))
+    with never_rerun():
+        assert len(lines(tmp_path / "one_each")) == len(users) + 1
+
+    holder.kill_all()
+    eventually(lambda: len(lines(tmp_path / "one_each")) == 2 * len(users) + 1, 30)
+
+
 @pytest.mark.delays
 @pytest.mark.parametrize("broker_url", ["rabbit"], indirect=True)
 def test_many_calls_that_wait_long_stay_in_the_delay_queues_of_rabbitmq(cluster, rabbit_vhost, tmp_path):

@@ -49,6 +49,13 @@ def gated(gate):
     note("gated", "-")
 
 
+@app.task(max_concurrency=1, limit_by="user", ignore_result=True)
+async def one_each(user, is_long=False):
+    note("one_each", user)
+    if is_long:
+        await asyncio.sleep(3600)
+
+
 @app.task(unique_for=3600)
 def unique(n):
     note("unique", n)

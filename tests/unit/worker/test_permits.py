@@ -68,6 +68,23 @@ def test_a_bucket_that_another_node_uses_after_the_common_read_is_not_exceeded(n
     assert len(next(answers).starts) == 1
 
 
+def test_buckets_that_are_written_together_are_not_exceeded_and_an_unread_answer_keeps_no_permit(nodes):
+    rate = SharedLimit("rate", interval_s=1.0)
+    limits = [SharedLimit(name, concurrency_max=1) for name in "abc"]
+    for limit in limits:  # only a bucket that has a record shares a write
+        assert starts(nodes[0], 1, limit)
+        nodes[0].release(ReleasePermits(f"{limit.name}:", 1))
+    nodes[0].flush()
+
+    answers = nodes[0].request([request_for(1, limit) for limit in (rate, *limits)])
+    assert next(answers).starts
+    assert starts(nodes[1], 1, limits[0])
+    assert [len(next(answers).starts) for _ in "ab"] == [0, 1]
+
+    nodes[0].flush()
+    assert [len(starts(nodes[2], 1, limit)) for limit in limits] == [0, 0, 1]
+
+
 def test_a_precheck_takes_nothing_and_says_when_a_closed_bucket_opens(nodes, clock):
     hourly = SharedLimit("hourly", interval_s=3600.0)
     (answer,) = nodes[0].request([request_for(0, hourly)])

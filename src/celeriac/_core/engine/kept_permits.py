@@ -173,7 +173,7 @@ def _free(state: EngineState, job: InFlightJob, out: EngineOutput, only_of: str 
     out.effects.append(FreeKeptPermits(holder_of(job.arrival.delivery.message), only_of))
     for name in _buckets_of(state, job):
         if bucket := state.limits.buckets.get(name):
-            bucket.note_release()
+            state.limits.note_release(bucket)
 
 
 def _buckets_of(state: EngineState, job: InFlightJob) -> tuple[str, ...]:

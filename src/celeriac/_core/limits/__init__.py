@@ -18,6 +18,8 @@ Terms
   concurrency limit it is kept until the job ends.
 - A *reserve of permits* consists of those that a node takes beyond the ones for its idle slots, for jobs to prefetch.
 - Permits normally belong to a node. A durable task that keeps them from one run to the next is a *permit holder*.
+- A *sleeping job* waits for a key whose permits are all held for long. Its node does not ask again for its permit until
+  one may be free (`worker/node/full_buckets.py`).
 - An *override* is a change that an operator has made to a limit, for all its keys or for one.
 
 Enforcing a limit
