@@ -5,13 +5,16 @@ from __future__ import annotations
 import json
 import time
 import zlib
+from base64 import b64encode
 from datetime import datetime, timedelta, timezone
 
 import pytest
 
+from celeriac._core.model.marks.cancel_scope import CancelScope
 from celeriac._core.model.message import Depth, Message
 from celeriac._core.wire.envelope import encode_envelope, list_level
 from celeriac._core.wire.records import COMPRESSED_MARK
+from celeriac.adapters.base.backlog import REQUEST_BYTES_MAX
 from celeriac.adapters.redis import admin as redis_admin
 from celeriac.adapters.redis.admin import RedisAdmin
 from celeriac.adapters.redis.client.scripts import register_script, script
@@ -26,6 +29,14 @@ pytestmark = pytest.mark.slow
 
 SEP = "\x06\x16"
 RESULTS_DB = 3
+
+
+def with_task_header(name, body=b"[]", scope=None):
+    """Return an envelope whose headers begin as those of a real call."""
+    headers = {"lang": "py", "task": "t", "id": name, "cancel_scope": scope and scope.encode()}
+    return encode_envelope(
+        Message(name, "t", "q", json.dumps(headers, separators=(",", ":")).encode(), body), tag="tag"
+    )
 
 
 class Store:
@@ -76,6 +87,12 @@ class Store:
         value = json.dumps([self.celerys(name, exchange=exchange, key=key), exchange, key])
         self.client.hset(self.keys.unacked, f"tag-of-{name}", value)
         self.client.zadd(self.keys.unacked_index, {f"tag-of-{name}": time.time()})
+
+    def claim(self, raw):
+        number = self.client.zcard(self.keys.unacked_index)
+        tag = claim_tag("holder", number, 0, "q")
+        self.client.hset(self.keys.unacked, tag, b"[" + raw + b',"","q"]')
+        self.client.zadd(self.keys.unacked_index, {tag: time.time() + 300 + number})
 
     def bury(self, name, queue="q", *, task="t", parked=False, at=1000.0):
         args = [queue, self.envelope(name, queue), name, task, "why", int(parked), at]
@@ -191,6 +208,35 @@ def test_a_claim_shows_its_attempt_and_its_crashes(store):
     store.client.zadd(store.keys.unacked_index, {tag: time.time() + 300})
     (view,) = store.admin.peek("q", 10)
     assert (view.state, view.attempt, view.crashes) == ("claimed", 3, 1)
+
+
+def test_an_id_counts_as_claimed_wherever_its_message_has_it(store):
+    protocol_1 = store.celerys("in-the-body")
+    protocol_1["body"] = b64encode(b'{"task": "t", "id": "in-the-body"}').decode()
+    protocol_1["headers"] = {}
+    protocol_1["properties"]["correlation_id"] = "unrelated"
+    store.claim(json.dumps(protocol_1).encode())
+    store.celery_claims("of-celery")
+    store.claim(with_task_header("own", scope=CancelScope(ancestors=("order:17", "größe 1"))))
+    store.claim(with_task_header('with "quotes"'))
+    store.client.zadd(store.keys.unacked_index, {"has-just-ended": 0})
+
+    for claimed in ("in-the-body", "of-celery", "own", "order:17", "größe 1", 'with "quotes"'):
+        assert store.admin.find_unclaimed([claimed]) == []
+        assert store.admin.find_unclaimed([claimed, claimed + "2"]) == [claimed + "2"]
+    assert store.admin.find_unclaimed(["ow", "unknown"]) == ["ow", "unknown"]
+
+
+def test_the_search_for_a_claimed_id_covers_all_claims_and_fetches_no_others(store):
+    body = b"x" * (REQUEST_BYTES_MAX // 4)
+    for number in range(10):
+        store.claim(with_task_header(f"large-{number}", body))
+    store.claim(with_task_header("the-last"))
+
+    sent_before = store.client.info("stats")["total_net_output_bytes"]
+    assert store.admin.find_unclaimed(["the-last"]) == []
+    assert store.admin.find_unclaimed(["unknown"]) == ["unknown"]
+    assert store.client.info("stats")["total_net_output_bytes"] - sent_before < len(body)
 
 
 def test_a_message_in_a_consumers_inbox_counts_as_ready(store):
