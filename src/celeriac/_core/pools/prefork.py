@@ -48,7 +48,7 @@ from celeriac._core.pools.hosts import (
 )
 from celeriac._core.pools.meters import SHORT_S, ProcessMeter
 from celeriac._core.pools.slot_table import SUCCESSES_MAX, SlotTable
-from celeriac._core.system.channels import RECEIVE_NOW, poller_of
+from celeriac._core.system.channels import RECEIVE_NOW, SIGNAL_CHECK_MS, poller_of
 from celeriac._core.wire.ipc import (
     DoneFrame,
     ExitFrame,
@@ -66,8 +66,6 @@ from celeriac._core.wire.ipc import (
     pack,
 )
 
-_WAIT_MS = 1000
-"""The longest wait for jobs. The control thread may read new jobs from the socket during a recall, which wakes nobody."""
 _PART_WAIT_S = 1.0
 """How long the return of jobs waits for the outcome that carries a chord result (see `PreforkHost.defer_count`)."""
 _SERIES_S = 0.004
@@ -108,6 +106,8 @@ class PreforkHost:
         self._unsent_successes: dict[int, float] = {}
         """The run times of the unsent successes, by job number. Only `serve` changes it, between jobs."""
 
+        self._is_awaiting_jobs = False
+        """Whether `serve` waits for the data socket. The control thread must not read it then, or `serve` would sleep on."""
         self._leaving = False
         self._pid = os.getpid()
         self._seq = 0
@@ -166,21 +166,25 @@ class PreforkHost:
         is_idle = False
         while True:
             with self._lock:
+                self._is_awaiting_jobs = False
                 if self._leaving:
                     return None
                 if is_idle and not self._receive():  # the node has disconnected
                     return None
                 if self._waiting:
                     return self._waiting.popleft()
+                self._is_awaiting_jobs = True
 
             if not is_idle:
                 # No job is queued, so mark the slot as idle.
                 is_idle = True
                 self._slot_table.clear(self._record)
-            self.wait_for_jobs(_WAIT_MS)
+            self.wait_for_jobs(SIGNAL_CHECK_MS)
 
     def _receive(self) -> bool:
         """Queue the jobs that the node has sent. Return False if it has disconnected. Requires the lock."""
+        if self._is_awaiting_jobs:
+            return True
         try:
             data = self._data.recv(self._reader.wanted, RECEIVE_NOW)
         except (BlockingIOError, InterruptedError):
@@ -394,6 +398,7 @@ class PreforkHost:
                 elif isinstance(frame, ExitFrame):
                     with self._lock:
                         self._leaving = True
+                        self._is_awaiting_jobs = False  # it is woken below, which may discard unread jobs
                     self._give_back(None)
                     self._wake()
 

@@ -15,6 +15,8 @@ else:
 RECEIVE_NOW = _side.RECEIVE_NOW
 """The flag with which `recv` does not block. Like `poller_of` and ``shutdown(SHUT_RD)``, it needs a socket from
 `socket_pair` or `open_socket`."""
+SIGNAL_CHECK_MS = _side.SIGNAL_CHECK_MS
+"""The longest wait of a main thread in `poller_of`. The handlers of signals that do not end the wait run after it."""
 add_reader = _side.add_reader
 borrowed = _side.borrowed
 descriptor_pair = _side.descriptor_pair

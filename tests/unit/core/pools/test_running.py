@@ -82,6 +82,21 @@ def test_a_recall_returns_the_jobs_that_are_still_on_their_way_to_the_child(host
     assert hosting.recalled(seqs) == set(seqs)
 
 
+def test_a_job_starts_when_a_recall_of_the_next_one_reaches_the_idle_child_with_it(host):
+    """The control thread reads jobs during a recall, and the child that waits for them has no timer to notice that."""
+    hosting = host(Mode("prefork", "sync", 1))
+    (pid,) = hosting.spawner.pids.values()
+    hosting.go()
+
+    for _ in range(20):
+        os.kill(pid, signal.SIGSTOP)
+        kept, recalled = hosting.jobs(2, "hold")
+        hosting.pool.recall(CHILD, [recalled])
+        os.kill(pid, signal.SIGCONT)
+
+        assert hosting.ended(kept) == [kept]
+
+
 def test_a_recall_is_answered_while_a_body_is_spinning(host, mode):
     hosting = host(mode)
     first = hosting.job("spin")

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
 RECEIVE_NOW = socket.MSG_DONTWAIT
+SIGNAL_CHECK_MS = 30_000
+"""A signal ends the wait, unless it arrives just before the wait begins or the system hands it to another thread."""
 _LENGTH_BYTES = 4
 _DESCRIPTORS_MAX = 6
 _HAS_RECEIPT = 1 << 31

@@ -30,6 +30,8 @@ assert sys.platform == "win32"
 
 RECEIVE_NOW = 1 << 30
 """The flag with which `recv` does not block. Windows has no such flag, so `_Socket.recv` implements it."""
+SIGNAL_CHECK_MS = 1000
+"""No signal ends a wait for a socket."""
 _LENGTH_BYTES = 4
 _REST_WAIT_S = 10.0
 """The longest wait for the rest of a message that has begun to arrive. The sender writes all of it at once."""
