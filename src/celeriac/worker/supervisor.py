@@ -65,7 +65,7 @@ from celeriac._core.system.processes import (
     send_signal,
     try_reap,
 )
-from celeriac._core.system.signals import Signals, report_signals, set_handler
+from celeriac._core.system.signals import Signals, report_signals, set_handler, unblock
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.child.main import ChildPosition, connect_child, map_slot_table, run_child
 from celeriac.worker.config import WorkerConfig
@@ -108,7 +108,10 @@ _EXIT_MARGIN_S = 5.0
 """Seconds beyond the grace period after which the main process kills the node."""
 _STARTING_S = 1.0
 """Seconds that a node which is not ready yet may run after a stop signal. It may be about to become ready."""
-_REAP_S = 1.0
+_CHECK_MAIN_S = 1.0
+"""How often a separate main process is checked. It is no child of the supervisor, so no signal reports its exit."""
+_WAIT_MAX_S = 10.0
+"""SIGCHLD reports each exit of a child. This only limits the delay if user code has removed the signal's handler."""
 _DELIBERATE_EXITS = (0, 1, EXIT_UNAVAILABLE)
 """Node exit codes that end the worker. Other codes end it only if no node has been ready yet: a worker that was running
 keeps restarting its node until an operator fixes the problem.
@@ -379,7 +382,8 @@ class Supervisor:
 
     def _wait(self, timeout_s: float) -> None:
         """Wait for messages and signals, and handle them."""
-        ready = self.selector.select(min(_REAP_S, max(0.0, timeout_s)))
+        longest_s = _WAIT_MAX_S if self.main is None else _CHECK_MAIN_S
+        ready = self.selector.select(min(longest_s, max(0.0, timeout_s)))
         for key, _ in ready:
             key.data()
         if self.main is not None and not self.main.check():
@@ -550,6 +554,7 @@ class Supervisor:
         for signum in (*self._signals.handled, Signals.SIGCHLD, Signals.SIGUSR1):
             set_handler(signum, ignore_signal)  # it is read from the socket
         self._signals.unblock()
+        unblock(Signals.SIGCHLD)  # the program that has started the worker may have blocked it
         self.selector.register(self._wakeup, selectors.EVENT_READ, self._read_signals)
 
     def _read_signals(self) -> None:

@@ -8,7 +8,11 @@ import time
 from pathlib import Path
 
 from celeriac import Celeriac
-from celeriac.adapters.amqp.consumer import front_queues, node, prefetch, wakeups  # noqa: F401 - node keeps FRONT_POLL_S
+from celeriac._core.pools import prefork
+from celeriac._core.system.signals import Signals, block
+from celeriac.adapters.amqp import broker
+from celeriac.adapters.amqp.consumer import front_queues, node, prefetch, wakeups
+from celeriac.worker import supervisor
 from celeriac.worker.node import loop, threads
 
 _NEVER_S = 3600.0
@@ -27,6 +31,19 @@ if "RETURNS_DELIVERIES" not in os.environ:
 app = Celeriac("sleeping_jobs")
 app.conf.broker_heartbeat = 0
 app.conf.broker_connection_timeout = 30
+
+# The worker's other threads and processes become idle at once, and then have no timers either.
+if "ALL_SLEEP" in os.environ:
+    node._IDLE_AFTER_S = 0.0
+    node._IDLE_INTERVAL_S = _NEVER_S
+    threads._IDLE_AFTER_S = 0.0
+    threads._RECEIVE_S = _NEVER_S
+    broker._SWEEP_S = _NEVER_S
+    supervisor._WAIT_MAX_S = _NEVER_S
+    prefork.SIGNAL_CHECK_MS = int(_NEVER_S * 1000)
+    app.conf.worker_lease_s = _NEVER_S
+    app.conf.broker_transport_options = {"amqp_relay_s": 0.1, "amqp_hold_ttl_s": 1.0}
+    block(Signals.SIGCHLD)  # as the program that starts a worker may have done
 
 
 @app.task

@@ -220,8 +220,6 @@ _RECEIVE_BATCH_MAX = 1000
 _WAITING_MAX = 100_000
 _WAITING_BYTES_MAX = 128 * 1024 * 1024
 """The buffer limits for a slow reader. Beyond them the oldest messages are dropped."""
-_POLL_S = 1.0
-"""How often a waiting reader services the connection to keep it alive."""
 _TRIES = 3
 _TAG = "bus"
 
@@ -533,10 +531,7 @@ class _BusSubscription:
                 # Events that arrived before the wakeup was installed did not trigger it.
                 if not self._should_wake():
                     with suppress(StoreUnavailable):  # the channel receives the error, too
-                        # This thread reads the socket itself (`leads`), unless the connection has a thread for that.
-                        connection.wait(
-                            wakeup, time.monotonic() + min(left_s, _POLL_S), leads=not connection.has_reader
-                        )
+                        connection.wait_for_event(wakeup, deadline)
         return ()
 
     def _should_wake(self) -> bool:

@@ -655,6 +655,7 @@ class Node:
             else:
                 arrivals.append(ev.Arrival(delivery, head))
 
+        self._services.renewer.note_claim(self._context.iteration_started_at)
         if self._consumer.is_store_down:
             arrivals = self._withhold_for_store(arrivals)
 

@@ -46,6 +46,8 @@ _RENEWALS_PER_LEASE = 3
 _EARLY_S = 0.05
 """A renewal or report that is due this soon is made at once, so that the thread does not wake up twice."""
 _PAUSE_MIN_S = 0.01
+_IDLE_AFTER_S = 2.0
+"""How long after its last claim a node counts as idle. Waking the thread for each task would cost more than its timer."""
 _UNPARK_FIRST_S = 1.0
 _UNPARK_MAX_S = 5.0
 _UNPARK_PAUSE_S = 2.0
@@ -119,7 +121,8 @@ class LeaseRenewer(threading.Thread):
     `celeriac.worker.node.build` creates it, and `Node.run` starts and stops it. It does the following:
 
     - It renews all leases three times in each `lease_s`, and posts `LeaseLost` for those that the node no longer holds.
-    - If the broker needs it, it reports which jobs are running, so that only those count a crash if the node dies.
+    - If the broker needs it, it reports which jobs are running, so that only those count a crash if the node dies. An
+      idle node has nothing to report, so the thread then wakes only for its other duties, or for the next claim.
     - It sweeps. At the same time, it checks the server's clock and deletes old messages of failed tasks.
     - It requeues the parked messages whose task this worker has. A worker parks a message that it cannot run, for
       example because the task is not registered there.
@@ -142,7 +145,11 @@ class LeaseRenewer(threading.Thread):
         self._mailbox = mailbox
         self._clock = clock
         self._report = LogOnce(report)
-        self._stopping = threading.Event()
+        self._wakeup = threading.Event()
+        self._is_stopping = False
+        self._claimed_at = clock.monotonic()
+        self._awaits_claim = False
+        """Whether the thread sleeps past the time of the next report, so that a claim has to wake it."""
         self._unpark_at = 0.0
         self._unpark_backoff = Backoff(_UNPARK_FIRST_S, _UNPARK_MAX_S)
 
@@ -163,7 +170,7 @@ class LeaseRenewer(threading.Thread):
         renew_at = 0.0
         report_at = 0.0
 
-        while not self._stopping.is_set():
+        while not self._is_stopping:
             now = self._clock.monotonic()
             if now + _EARLY_S >= renew_at:
                 is_renewed = self._renew()
@@ -175,12 +182,35 @@ class LeaseRenewer(threading.Thread):
                     self._node.reporter.report_running(age_s=report_s / 2)
 
             self._sweep(now)
-            due_in_s = min(renew_at, report_at) - self._clock.monotonic()
-            self._stopping.wait(max(_PAUSE_MIN_S, min(due_in_s, self._broker.next_sweep_s())))
+            self._pause(renew_at, report_at)
+
+    def _pause(self, renew_at: float, report_at: float) -> None:
+        """Sleep until the next renewal, sweep or report is due. The arguments are monotonic times."""
+        now = self._clock.monotonic()
+        due_at = min(renew_at, now + self._broker.next_sweep_s())
+
+        if report_at + _EARLY_S < due_at:
+            # The flag is set before the claims are read. A claim is then either seen here, or sees the flag.
+            self._awaits_claim = True
+            is_idle = now >= self._claimed_at + _IDLE_AFTER_S and not self._node.receipts()
+            if not is_idle:
+                self._awaits_claim = False
+                due_at = report_at
+
+        self._wakeup.wait(max(_PAUSE_MIN_S, due_at - now))
+        self._awaits_claim = False
+        self._wakeup.clear()
+
+    def note_claim(self, now: float) -> None:
+        """Note that the node has claimed messages at this monotonic time. Call it once they are among its receipts."""
+        self._claimed_at = now
+        if self._awaits_claim:
+            self._wakeup.set()
 
     def stop(self) -> None:
         """Ask the thread to stop."""
-        self._stopping.set()
+        self._is_stopping = True
+        self._wakeup.set()
 
     def _renew(self) -> bool:
         iteration_s = self._clock.monotonic() - self._node.iteration_started_at()

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import closing
 
 import pytest
 
 from celeriac._core.system.sockets import wait_readable
+from celeriac.adapters.amqp.client.channel import PendingReply
 from celeriac.adapters.amqp.client.connection import ConnectionWakeup
+from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
+from celeriac.adapters.amqp.client.url import AmqpAddress
+from support.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.posix("elsewhere a thread makes the descriptor readable, which takes a while")
 
@@ -61,3 +66,19 @@ def test_the_descriptor_can_be_cleared_and_set_after_any_interleaving(first, sec
             wakeup.notify()
             assert wait_readable([wakeup.fileno()], 0), line
     assert line > 1
+
+
+def test_a_thread_that_waits_beside_an_idle_reader_returns_when_that_ends():
+    """It may then have to read the socket itself."""
+    connection = SharedAmqpConnection(AmqpAddress.parse("amqp://127.0.0.1", {}), "never opened")
+    connection.has_reader = True
+    connection.is_reader_idle = True
+    awaited = PendingReply()
+    waiter = threading.Thread(target=connection.wait_for_event, args=(awaited, time.monotonic() + 3600), daemon=True)
+    waiter.start()
+    eventually(lambda: awaited.wake is not None, what="the thread waits")
+
+    connection.end_idleness()
+
+    waiter.join(WAIT_S)
+    assert not waiter.is_alive()

@@ -45,6 +45,8 @@ _HEARTBEAT_WRITE_S = 1.0
 _SILENCE_TOLERANCE = 0.9
 # A last read before a reply counts as missing, in case it arrived while this thread was stalled.
 _GRACE_S = 0.05
+# How often a thread that waits for events checks whether it has to read the socket and send heartbeats itself.
+_SERVICE_S = 1.0
 
 
 class _Caller(threading.local):
@@ -83,6 +85,10 @@ class SharedAmqpConnection(AmqpConnection):
         """The shortest time that the server of the latest connection has taken to reply."""
         self._timed_epoch = -1
         """The epoch of the connection on which `round_trip_s` was measured."""
+        self.is_reader_idle = False
+        """Whether the dedicated reader has nothing to do but read. `end_idleness` must be called before it stops."""
+        self._event_waits: set[PendingReply] = set()
+        """What the threads in `wait_for_event` wait for."""
         _connections.add(self)
 
     # ---------------------------------------------------------------- the choice of a server
@@ -188,6 +194,8 @@ class SharedAmqpConnection(AmqpConnection):
 
         self._reset_state()
         self.has_reader = False
+        self.is_reader_idle = False
+        self._event_waits = set()
         self.is_receiving = False
         self.blocked_by = ""
 
@@ -395,6 +403,27 @@ class SharedAmqpConnection(AmqpConnection):
             yield
         finally:
             self.has_reader = has_reader
+
+    def wait_for_event(self, awaited: PendingReply, deadline: float) -> None:
+        """Wait for `awaited`, which a channel's callback resolves, until the monotonic `deadline` at most.
+
+        This thread reads the socket, unless there is a dedicated reader. That reader may stop reading at any time, so
+        the wait is short and the caller repeats it. Only beside an idle reader does it last. Raises StoreUnavailable.
+        """
+        # This comes before the flag is read, so that `end_idleness` cannot miss a long wait.
+        self._event_waits.add(awaited)
+        try:
+            if not self.is_reader_idle:
+                deadline = min(deadline, time.monotonic() + _SERVICE_S)
+            self.wait(awaited, deadline, leads=not self.has_reader)
+        finally:
+            self._event_waits.discard(awaited)
+
+    def end_idleness(self) -> None:
+        """Clear `is_reader_idle`, and end the waits in `wait_for_event`."""
+        self.is_reader_idle = False
+        for awaited in self._event_waits.copy():
+            awaited.resolve()
 
     def notify(self) -> None:
         """Make the descriptor readable."""

@@ -4,6 +4,9 @@ A maintenance thread handles heartbeats, requeueing, relays and reconnecting. It
 thread does not have to. The two threads share only the table's lock, which neither holds while waiting. The node leaves
 work for the maintenance thread (`DeliveryDispatcher.pending_work`, surplus deliveries) and wakes it.
 
+A node that has only waited for deliveries for some seconds is idle. Its maintenance rounds are then rare, and the
+process's heartbeat thread serves the connections. The node's thread ends that state as soon as anything arrives.
+
 The node relays old deliveries, so that the server does not time them out. It also relays a maybe-started delivery
 before its task starts, marked as running, so that the next node counts a crash if this one dies.
 """
@@ -36,6 +39,10 @@ from celeriac.adapters.base.state import BrokerState
 log = logging.getLogger("celeriac.amqp")
 
 _INTERVAL_S = 1.0
+_IDLE_AFTER_S = 3.0
+"""How long after its last work a node counts as idle. Waking the threads for each task would cost more than their timers."""
+_IDLE_INTERVAL_S = 10.0
+"""The pause between the rounds of an idle node. It only limits the harm of a missing wakeup."""
 _LOG_AGAIN_S = 300.0
 """How often the same error is logged. A round that succeeds in between may only have skipped the duty that fails."""
 _GATHER_S = 0.0005
@@ -176,6 +183,8 @@ class NodeConsumer:
         """Protects changes to `queues` and to the paused queues, and the start of the maintenance thread."""
         self._records_starts_at = 0.0
         """The monotonic time before which `record_start` does nothing, because it has failed."""
+        self._worked_at = time.monotonic()
+        """The monotonic time at which the node was last seen to do more than wait."""
 
         self._maintenance: MaintenanceThread | None = None
         self.keep_alive: QueueKeepAlive | None = None
@@ -188,6 +197,8 @@ class NodeConsumer:
         self.is_listening = False
         self._connection.has_reader = False
         self.push.wanted = ()
+        if self._connection.is_reader_idle:
+            self._end_idleness()
 
     def start_listening(self, queues: Sequence[str]) -> None:
         """Wait for the deliveries of these queues, as a worker node."""
@@ -241,6 +252,13 @@ class NodeConsumer:
                 self.push.flush_acks()
         if self.dispatcher.pending_work or self.dispatcher.urgent:
             self.wake_maintenance()
+        if self._connection.is_reader_idle and not self._only_waits():
+            self._end_idleness()
+
+    def _end_idleness(self) -> None:
+        self._worked_at = time.monotonic()
+        self._connection.end_idleness()
+        self.wake_maintenance()
 
     def take(
         self, queues: Sequence[str], limit: int, deadline: float, is_closed: Callable[[], bool]
@@ -267,7 +285,11 @@ class NodeConsumer:
             deliveries = self.push.take(queues, limit)
             self.process_hold_queues()
 
-            left_s = deadline - time.monotonic()
+            now = time.monotonic()
+            if deliveries:
+                self._worked_at = now
+
+            left_s = deadline - now
             if deliveries or left_s <= 0 or is_closed():
                 return deliveries
             with self._connection.reading_here():
@@ -355,6 +377,7 @@ class NodeConsumer:
         if self._keep_alive_thread is not None:
             self._keep_alive_thread.stop(_INTERVAL_S)
         self._connection.has_reader = False
+        self._connection.end_idleness()
         self.is_listening = False
         self.queues = frozenset()
 
@@ -397,7 +420,40 @@ class NodeConsumer:
         if self._relay.missing:
             # Some deliveries wait for the decision whether the node that held them before is dead.
             return _OWNER_CHECK_S
+        is_idle = self._update_idleness()
+        if is_idle and not self._state.has_store:  # nothing announces the pauses in a store, so they are polled
+            return _IDLE_INTERVAL_S
         return FRONT_POLL_S if self._table.deliveries else _INTERVAL_S
+
+    def _update_idleness(self) -> bool:
+        """Decide whether the node is idle, and tell the connection."""
+        now = time.monotonic()
+        if self._table.deliveries:
+            self._worked_at = now
+        if now < self._worked_at + _IDLE_AFTER_S:
+            return False
+
+        # The flag is set before the check. Whatever arrives is then either seen here, or the node's thread sees the flag.
+        self._connection.is_reader_idle = True
+        if self._only_waits():
+            return True
+
+        self._worked_at = now
+        self._connection.end_idleness()
+        return False
+
+    def _only_waits(self) -> bool:
+        """Return whether the node listens, holds and owes nothing, and has consumers on exactly the queues that it wants."""
+        if not (self.is_listening and self._connection.is_open):
+            return False
+        if self.push.is_waiting or self._table.deliveries:
+            return False
+
+        channels = filter(None, (*self.push.inbound_channels, self._relay.holds.inbound))
+        owes_acks = self.dispatcher.done or any(inbound.has_unsent for inbound in channels)
+        if owes_acks:
+            return False
+        return all(bool(feed.consumers) == (feed.queue in self.queues) for feed in list(self.push.feeds.values()))
 
     def _watch_refusals(self) -> None:
         if not self._state.is_down:

@@ -273,6 +273,11 @@ class InboundChannel:
                 frames.append(methods.basic_ack(number, top, multiple=True))
             self._send()
 
+    @property
+    def has_unsent(self) -> bool:
+        """Whether frames are left over from a failed write."""
+        return bool(self._unsent)
+
     def flush(self) -> None:
         """Send the frames left over from a failed write. Raises as `acknowledge`."""
         if self._unsent:

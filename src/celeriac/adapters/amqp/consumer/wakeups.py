@@ -27,7 +27,7 @@ from celeriac.adapters.base.errors import STORE_ERRORS
 
 _POLL_S = 1.0
 """How often a caller that does not listen is told to look for messages."""
-_IDLE_MAX_S = 2.0
+_IDLE_MAX_S = 5.0
 """How long a listener waits without any sign. It only limits the harm of a missing wakeup."""
 
 
