@@ -1,4 +1,4 @@
-"""The costs that could grow with queues, journals, limits, children or a chord's size, beside an earlier commit.
+"""The costs that could grow with queues, journals, limits, children, tasks or a chord's size, beside an earlier commit.
 
 The trees take turns, each on a new server. CPU time is that of the client, the worker and the server together, unless
 a row names the server. On a busy machine it varies by a third; requests, bytes and memory vary little.
@@ -37,6 +37,7 @@ REQUESTS = "requests"
 WAL = "WAL bytes"
 MANY_QUEUES = 1000
 MANY_CHILDREN = 8
+MANY_TASKS = 1000
 COMMIT_S = 0.4
 """Time for the last outcomes to be stored."""
 SETTLE_S = 2
@@ -187,6 +188,38 @@ def coroutines(system: System) -> Rows:
     yield f"{subject}, processes", len(pids)
 
 
+def revoke_costs(system: System) -> Costs:
+    """Return the costs to revoke one delayed call."""
+    count = 40
+    system.call("delayed", 1, count + 1)
+    system.call("revoke", 1, 1)  # to warm up
+    return call_costs(system, "revoke", count)
+
+
+def revocation(system: System) -> Rows:
+    yield from rows("one revoke() beside no task", revoke_costs(system), CPU)
+
+    half = MANY_TASKS // 2
+    call_costs(system, "long", half, 100, runs=half)
+    yield from rows(f"one revoke() beside {half} small running tasks", revoke_costs(system), CPU)
+
+    call_costs(system, "long", half, 20_000, runs=half)
+    yield from rows(f"one revoke() beside those and {half} of 20 KB", revoke_costs(system), CPU)
+
+
+def sandbox(system: System) -> Rows:
+    system.call("sandbox", 1, 2, MANY_TASKS)  # to warm up
+    costs = call_costs(system, "sandbox", 30, MANY_TASKS)
+    yield from rows(f"a test in a Sandbox, in an app with {MANY_TASKS:,} tasks", costs, CPU)
+
+
+def large_calls(system: System) -> Rows:
+    system.call("unread", 1, MANY_TASKS, 100_000)
+    system.call("count", 1, 1, MANY_TASKS)  # to warm up
+    costs = call_costs(system, "count", 10, MANY_TASKS)
+    yield from rows(f"a count of {MANY_TASKS:,} calls of 100 KB", costs, SERVER_CPU)
+
+
 class Scenario(NamedTuple):
     """Some rows, with the store and the worker that they need."""
 
@@ -196,6 +229,8 @@ class Scenario(NamedTuple):
     queues: int = 1
     app: str = "costs"
     """The NAME of the module `bench.ordinary.on_NAME`."""
+    options: str = ""
+    """Further options of the worker."""
 
 
 SCENARIOS = {
@@ -210,6 +245,9 @@ SCENARIOS = {
     "chord": Scenario(large_chord, "redis"),
     "memory": Scenario(coroutines, "redis", children=MANY_CHILDREN, app="coroutines"),
     "sql-memory": Scenario(coroutines, "postgres", children=MANY_CHILDREN, app="coroutines"),
+    "revoke": Scenario(revocation, "redis", children=MANY_TASKS, app="operations", options="-P threads"),
+    "sandbox": Scenario(sandbox, "redis", app="operations"),
+    "count": Scenario(large_calls, "redis", app="operations"),
 }
 
 
@@ -217,6 +255,7 @@ def measure(scenario: Scenario, source: Path) -> dict[str, float]:
     """Run a scenario on a tree, and return its figures by row."""
     queues = ["celery", *(f"q{number}" for number in range(1, scenario.queues))]
     worker = f"-m celeriac -A bench.ordinary.on_{scenario.app} worker -c {scenario.children} -Q {','.join(queues)}"
+    worker += f" {scenario.options}"
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="celeriac-bench-")))
         system = System(stack, folder / "costs", scenario.app, sys.executable, source, scenario.store, [worker])

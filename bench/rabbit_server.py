@@ -37,6 +37,8 @@ class RabbitServer:
     management_port: int
     pid: int
     host: str = ""
+    host_age_s: int = 0
+    """How old a new virtual host seems to Celeriac's workers, which use their idle queues less often the older it is."""
 
     @property
     def url(self) -> str:
@@ -55,6 +57,11 @@ class RabbitServer:
         self.host = name
         self._call("PUT", f"vhosts/{self.host}")
         self._call("PUT", f"permissions/{self.host}/guest", {"configure": ".*", "write": ".*", "read": ".*"})
+
+        if self.host_age_s:
+            # Workers read the time of the host's creation from this argument of their sentinel queue.
+            arguments = {"x-queue-type": "quorum", "x-max-length": int(time.time()) - self.host_age_s}
+            self._call("PUT", f"queues/{self.host}/celeriac.unused", {"durable": True, "arguments": arguments})
 
     def _call(self, method: str, path: str, body: object = None) -> None:
         request = urllib.request.Request(
