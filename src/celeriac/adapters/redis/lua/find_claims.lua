@@ -2,12 +2,15 @@
 -- KEYS: Celery's claim registry. ARGV: the bytes at which to stop; a text that is part of each id; the tags of claims.
 -- Returns the number of tags read, and the values of those claims.
 --@include ranges
+local text = ARGV[2]
 
--- Return whether the headers begin as those of Celeriac and Celery do: "headers": {"lang":"py","task":"shop.pay", ...
--- A message without a task header may be in protocol 1, and have its id only in the encoded body.
-local function has_task_header(value)
+-- The headers of Celeriac and Celery follow the body, and begin like this:
+--   "headers": {"lang":"py","task":"shop.pay","id":"order-17", ...
+-- Any other message may match. In protocol 1, for example, the id is only in the encoded body.
+local function may_match(value)
   local _, last = string.find(value, '"headers":', 1, true)
-  return last and string.find(value, '^ ?{"lang": ?"py", ?"task": ?"', last + 1)
+  local has_usual_headers = last and string.find(value, '^ ?{"lang": ?"py", ?"task": ?"[^"]*", ?"id": ?"[^"]', last + 1)
+  return not has_usual_headers or string.find(value, text, last, true)
 end
 
 local values = read_range(function(offset, size)
@@ -16,7 +19,7 @@ end, #ARGV - 2, tonumber(ARGV[1]))
 
 local found = {}
 for _, value in ipairs(values) do
-  if value and (string.find(value, ARGV[2], 1, true) or not has_task_header(value)) then
+  if value and may_match(value) then
     found[#found + 1] = value
   end
 end
