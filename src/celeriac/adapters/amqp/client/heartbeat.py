@@ -1,7 +1,7 @@
 """Liveness of AMQP connections: heartbeats on idle connections, and adaptive timeouts.
 
-The server closes a connection that is silent for two heartbeat intervals. A worker has its own thread for heartbeats. A
-program that only sends a task now and then does not, so a background thread sends them on its connections.
+The server closes a connection that is silent for two heartbeat intervals. A busy worker sends heartbeats in its
+maintenance rounds. An idle worker, and a program that only sends a task now and then, leave them to a background thread.
 
 The timeout for a single reply is separate from the one for total silence. A server that sends nothing at all is dead or
 unreachable, and its connection is closed. A busy server may answer one request late and still be alive; closing that
