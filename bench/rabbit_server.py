@@ -23,7 +23,7 @@ from pathlib import Path
 
 from bench.redis_server import BenchError
 
-_START_S = 60.0
+_START_S = 240.0
 _STOP_S = 30.0
 _PROGRAMS = ("rabbitmq-server", "/usr/lib/rabbitmq/bin/rabbitmq-server", "/usr/sbin/rabbitmq-server")
 _USER = "rabbitmq"
