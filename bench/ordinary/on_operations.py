@@ -15,6 +15,7 @@ _WAIT_S = 600
 _UNREAD = "unread"
 app = Celeriac("operations", broker=STORE, backend=STORE)
 app.conf.worker_lease_s = 300  # so that the renewals for many running tasks stay out of the rows
+app.conf.broker_connection_timeout = 60  # a count by an earlier commit may block a busy server for seconds
 counter = Counter(os.environ["BENCH_COUNTER"])
 _delayed: list[AsyncResult] = []
 
