@@ -18,8 +18,9 @@ import msgspec
 from msgspec import Struct
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.errors import BackendUnavailable, CeleriacError, NoStateStore, RightMissing
+from celeriac._core.model.errors import CeleriacError, NoStateStore, RightMissing
 from celeriac._core.runtime.unreadable import decode_or_warn
+from celeriac._core.runtime.updates import Write, update_key
 from celeriac.operations.bulk import digest_of
 
 log = logging.getLogger("celeriac.operations")
@@ -29,7 +30,6 @@ SILENCE_S = 5.0
 _KEY = "console:unfinished"
 _KEPT_S = 7 * 86400
 _ACTIONS_MAX = 10
-_ATTEMPTS_MAX = 20
 
 
 class UnfinishedAction(Struct, frozen=True):
@@ -98,15 +98,15 @@ def _update(app: AppLike, change: Callable[[_Actions], object]) -> None:
         store = app._celeriac.state_store.open("unfinished actions")
     except (NoStateStore, RightMissing):  # the console works without this record
         return
-    for _ in range(_ATTEMPTS_MAX):
-        (old,) = store.get_many([_KEY])
+
+    def write(old: bytes | None) -> Write | None:
         actions = _decode(old)
         change(actions)
         newest = dict([*actions.items()][-_ACTIONS_MAX:])
         new = msgspec.json.encode(newest) if newest else None
-        if new == old or store.compare_and_set(_KEY, old, new, _KEPT_S):
-            return
-    raise BackendUnavailable("other consoles keep changing the list of unfinished actions; try again")
+        return None if new == old else (new, _KEPT_S)
+
+    update_key(store, _KEY, write)
 
 
 def _decode(data: bytes | None) -> _Actions:

@@ -16,13 +16,13 @@ from celeriac._core.model.ids import random_id
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.monitoring.recent_runs import RunCounts
 from celeriac._core.runtime.unreadable import decode_or_warn
+from celeriac._core.runtime.updates import Write, update_key
 
 RENEW_S = 5.0
 LOST_S = 15.0
 """A worker that has not renewed its record for this long is lost, unless it answers remote control."""
 KEEP_S = 86400.0
 _NAMES_KEY = "workers:names"
-_TRIES_MAX = 100
 
 
 class Holding(Struct, frozen=True, array_like=True):
@@ -139,8 +139,7 @@ class WorkerRegistry:
             (stored,) = self._store.get_many([key])
             value = self._encode(record, stored, is_listening=is_listening)
             self._store.set(key, value, keep_s)
-            if not self._update_names({record.name}):
-                return
+            self._update_names({record.name})
         self._written = value
 
     def _encode(self, record: WorkerRecord, stored: bytes | None, *, is_listening: bool) -> bytes:
@@ -161,14 +160,14 @@ class WorkerRegistry:
     def _records(self, names: list[str]) -> list[WorkerRecord]:
         return _read_records(self._store, [_key(name) for name in names])
 
-    def _update_names(self, added: set[str]) -> bool:
-        """Add names and drop those without a record. Return False if other workers kept changing the list."""
-        for _ in range(_TRIES_MAX):
-            (old,) = self._store.get_many([_NAMES_KEY])
+    def _update_names(self, added: set[str]) -> None:
+        """Add names and drop those without a record."""
+
+        def write(old: bytes | None) -> Write:
             names = sorted(added | {record.name for record in self._records(_names(old))})
-            if self._store.compare_and_set(_NAMES_KEY, old, msgspec.json.encode(names) if names else None, None):
-                return True
-        return False
+            return (msgspec.json.encode(names) if names else None), None
+
+        update_key(self._store, _NAMES_KEY, write)
 
 
 def _read_records(store: AtomicKvStore, keys: list[str]) -> list[WorkerRecord]:

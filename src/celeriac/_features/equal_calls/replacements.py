@@ -36,9 +36,10 @@ from celeriac._core.model.marks.ticks import ContinuedRun, read_tick_headers
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import AtomicKvStore, Broker
 from celeriac._core.model.states import REVOKED, SUCCESS
+from celeriac._core.runtime.updates import Write, update_key
 from celeriac._features.durable.stopping import are_idle
 from celeriac._features.equal_calls.decoding import decode
-from celeriac._features.equal_calls.rules import BACKLOG_S, TRIES_MAX
+from celeriac._features.equal_calls.rules import BACKLOG_S
 from celeriac._features.equal_calls.search import SearchResult, has_ready_messages, search_broker
 from celeriac._features.equal_calls.unique import (
     CALL_KEY,
@@ -138,19 +139,16 @@ class WatchedReplacement:
 
     def _update(self, sent_at: float | None, change: Callable[[Replacement], Replacement]) -> Replacement | None:
         """Change the record if it is unfinished and belongs to this call. Return what is stored."""
-        record = None
-        for _ in range(TRIES_MAX):
-            (data,) = self._store.get_many([self._key])
+
+        def write(data: bytes | None) -> Write | None:
             record = decode(self._key, data, Replacement)
             if record is None or record.end is not None or record.sent_at != sent_at:
-                break
-
+                return None
             changed = change(record)
-            if changed == record:
-                break
-            if self._store.compare_and_set(self._key, data, msgspec.msgpack.encode(changed), self._lifetime_s(changed)):
-                return changed
-        return record
+            return None if changed == record else (msgspec.msgpack.encode(changed), self._lifetime_s(changed))
+
+        _, stored = update_key(self._store, self._key, write)
+        return decode(self._key, stored, Replacement)
 
     def _lifetime_s(self, record: Replacement) -> float:
         if record.end is not None:

@@ -61,13 +61,11 @@ from msgspec import Struct
 
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac._core.runtime.updates import Write, update_key
 from celeriac.adapters.base.state import StateStore
 
 _KEEP_S = 86400.0
 """How long a dedup record is kept. A duplicate that arrives later runs again."""
-_TRIES_MAX = 8
-"""The limit on compare-and-set attempts. Each failure means that another process succeeded."""
 _NONCE_CHARS = 12
 _LINEAGE_CHARS = 16
 _LATE_PREFIX = "_"
@@ -326,14 +324,17 @@ class Deduplicator:
 
 def _judge_again(kv: AtomicKvStore, key: str, request: DedupRequest) -> DedupResult:
     """Judge a copy of a message that already has a record. A malformed one is overwritten."""
-    for _ in range(_TRIES_MAX):
-        (value,) = kv.get_many([key])
-        recorded = None if value is None else _parse_record(value)
-        result = judge_copy(recorded, request)
-        # A result that names another copy says that this one is superseded, and then there is nothing to write.
-        if result.record.copy != request.copy or kv.compare_and_set(key, value, result.record.value(), _KEEP_S):
-            return result
-    raise StoreUnavailable(f"other processes keep taking the same message ({key[-80:]}); the check will be retried")
+
+    def judge(value: bytes | None) -> DedupResult:
+        return judge_copy(None if value is None else _parse_record(value), request)
+
+    def write(value: bytes | None) -> Write | None:
+        record = judge(value).record
+        # A record that names another copy says that this one is superseded, and then there is nothing to write.
+        return (record.value(), _KEEP_S) if record.copy == request.copy else None
+
+    before, _ = update_key(kv, key, write)
+    return judge(before)
 
 
 def _parse_record(value: bytes) -> DedupRecord | None:

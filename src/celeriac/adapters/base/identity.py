@@ -40,6 +40,7 @@ from celeriac._core.model.errors import (
 from celeriac._core.model.ports import AtomicKvStore, Broker, Markers
 from celeriac._core.model.ports.markers import marker_key
 from celeriac._core.model.stores.state_keys import SCOPE_PREFIX
+from celeriac._core.runtime.updates import attempts
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 
 T = TypeVar("T")
@@ -52,8 +53,6 @@ RECHECK_S = 5.0
 """How long a process uses an identity before it reads it again, because the store may have been emptied."""
 _OWN_STORE = "state-store"
 """Stands for every address of a broker that is the state store itself, and is its default identity."""
-_TRIES_MAX = 16
-"""The limit on compare-and-set attempts. Each failure means that another process succeeded."""
 _DIGEST_BYTES = 6
 _MARKER_LOST = (
     "The broker %s had no marker, so it keeps the identity that was recorded for its URL, %r, with all its state. "
@@ -94,7 +93,8 @@ class SharedValue(Generic[T]):
 
     def update(self, change: Callable[[T], T]) -> None:
         """Replace the value atomically with ``change(value)``, which may be called again."""
-        for _ in range(_TRIES_MAX):
+        # `change` may ask the broker. It runs outside the session, which would report its errors as the store's.
+        for _ in attempts(self._key, StoreUnavailable):
             encoded = self._read_encoded()
             old = self._decode(encoded)
             new = change(old)
@@ -103,7 +103,6 @@ class SharedValue(Generic[T]):
             with self._session() as kv:
                 if kv.compare_and_set(self._key, encoded, msgspec.json.encode(new), None):
                     return
-        raise StoreUnavailable(f"other processes keep changing the key {self._key} of the state store")
 
     def _read_encoded(self) -> bytes | None:
         with self._session() as kv:

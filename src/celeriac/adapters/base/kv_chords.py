@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from celeriac._core.model.ports import AtomicKvStore, ChordStore, KvStore
 from celeriac._core.model.states import FAILURE
 from celeriac._core.model.workflows.chords import SEALED, SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.runtime.updates import Write, update_key
 from celeriac._core.wire.chords import decode_saved_group
 from celeriac._core.wire.result_formats import ResultFormats
 from celeriac.adapters.base.chords import header_sort_key, results_ttl_s
@@ -259,14 +260,14 @@ class CountedChords(ChordStore):
 
     def _change(self, group_id: str, change: Callable[[_Chord], _Chord]) -> _Chord:
         """Apply `change` atomically to a chord that is not complete, and return the chord."""
-        key = _key(group_id, "chord")
-        for _ in range(_SWAPS_MAX):
-            (stored,) = self._kv.get_many([key])
+
+        def write(stored: bytes | None) -> Write | None:
             old = _Chord() if stored is None else _decode_chord(stored)
             new = old if old.completed_by else change(old)
-            if new == old or self._kv.compare_and_set(key, stored, _encode(new), _ttl_s(new.until)):
-                return new
-        raise StoreUnavailable(f"chord {group_id} changed {_SWAPS_MAX} times while it was being written")
+            return None if new == old else (_encode(new), _ttl_s(new.until))
+
+        _, stored = update_key(self._kv, _key(group_id, "chord"), write)
+        return _Chord() if stored is None else _decode_chord(stored)
 
 
 class PolledChords(ChordStore):

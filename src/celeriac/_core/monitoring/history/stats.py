@@ -18,11 +18,11 @@ from celeriac._core.limits.keys import digest_of
 from celeriac._core.model.ports import AtomicKvStore, KvStore
 from celeriac._core.monitoring.stats import SummaryTable
 from celeriac._core.runtime.unreadable import decode_or_warn
+from celeriac._core.runtime.updates import attempts
 
 INTERVALS_KEPT = {60: 60, 3600: 24, 6 * 3600: 28}
 """By the seconds of an interval, how many are kept."""
 _DISCARDED_SUFFIX = ":discarded"
-_ATTEMPTS_MAX = 10
 _WRITE_IDS_MAX = 32
 _WRITE_ID_BYTES = 6
 _READ_TOGETHER_MAX = 12
@@ -84,8 +84,6 @@ class StatsWriter:
     def flush(self) -> None:
         """Write what was added.
 
-        If other workers change a key first `_ATTEMPTS_MAX` times in a row, the rest is left for the next call.
-
         Raises:
             BackendError: The store has failed. A later call goes on where this one stopped.
         """
@@ -94,8 +92,9 @@ class StatsWriter:
         while self.has_unwritten:
             addition = self._current or self._unwritten.pop(next(iter(self._unwritten)))
             self._current = addition
-            if not any(self._try_write(addition, values) for _ in range(_ATTEMPTS_MAX)):
-                return
+            for _ in attempts(addition.key):
+                if self._try_write(addition, values):
+                    break
             self._current = None
 
     def _try_write(self, addition: _Addition, values: dict[str, bytes | None]) -> bool:
