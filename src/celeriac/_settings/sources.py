@@ -16,6 +16,7 @@ from typing import Any
 
 from celeriac._core.model.advice.tolerance import get_converter, refuse_or_warn, warn_no_effect
 from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.rules.flags import flag_of
 from celeriac._settings.defaults import OLD_NAMES, SETTINGS
 from celeriac._settings.near_misses import describe_ineffective, find_outside_namespace
 from celeriac._settings.validate import check_name, checked_value, is_auto
@@ -143,8 +144,6 @@ def reject_mixed_styles(keys: Mapping[str, Any]) -> None:
 
 
 _TYPED = re.compile(r"^\((\w+)\)(.*)$", re.DOTALL)
-_TRUE = frozenset({"1", "true", "yes", "on"})
-_FALSE = frozenset({"0", "false", "no", "off", ""})
 
 
 def parse_text(name: str, text: str) -> Any:
@@ -159,7 +158,7 @@ def parse_text(name: str, text: str) -> Any:
 
     try:
         if kind in {"bool", "flag"}:
-            return _parse_flag(text)
+            return flag_of(text.strip())
         if kind in {"int", "count", "positive", "protocol"}:
             return int(text)
         if kind == "concurrency":
@@ -178,12 +177,3 @@ def parse_text(name: str, text: str) -> Any:
 def _kind_of(name: str) -> str:
     setting = SETTINGS.get(name)
     return setting.kind.rstrip("?") if setting is not None and isinstance(setting.kind, str) else "text"
-
-
-def _parse_flag(text: str) -> bool:
-    lower = text.strip().lower()
-    if lower in _TRUE:
-        return True
-    if lower in _FALSE:
-        return False
-    raise ValueError(text)

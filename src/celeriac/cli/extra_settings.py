@@ -11,22 +11,15 @@ import click
 
 from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.rules.censor import censor
+from celeriac._core.rules.flags import flag_of
 
 _TYPED = re.compile(r"\((?P<type>[a-z]+)\)(?P<value>.*)", re.DOTALL)
-
-
-def _flag(text: str) -> bool:
-    if text.lower() in {"true", "yes", "on", "1"}:
-        return True
-    if text.lower() in {"false", "no", "off", "0"}:
-        return False
-    raise ValueError(f"{text!r} is neither true nor false")
 
 
 _TYPES: dict[str, Callable[[str], Any]] = {
     "int": int,
     "float": float,
-    "bool": _flag,
+    "bool": flag_of,
     "str": str,
     "json": json.loads,
     "list": json.loads,

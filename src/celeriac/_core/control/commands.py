@@ -18,16 +18,15 @@ from typing import Any, Literal
 from msgspec import Struct
 
 from celeriac._core.model.advice.tolerance import is_tolerant
+from celeriac._core.rules.flags import flag_of
 
 Kind = Literal["inspect", "control"]
 """The kind of a command: `inspect` commands only read, and `control` commands change something."""
 
 _CLOSE = 0.6
 """The minimum similarity for suggesting a name, where 1 means equal."""
-_TRUE = frozenset({"1", "true", "yes", "on"})
 _SHOWN_MAX = 200
 """Invalid values are cut to this length in messages, because the sender controls their length."""
-_FALSE = frozenset({"0", "false", "no", "off", ""})
 
 
 class BadArguments(ValueError):
@@ -401,10 +400,10 @@ def check_argument(command: Command, argument: Argument, value: Any) -> Any:
         return value
 
     if argument.kind == "flag":
-        text = str(value).lower()
-        if text in _TRUE | _FALSE:
-            return text in _TRUE
-        raise BadArguments(f"{wrong} neither true nor false")
+        try:
+            return flag_of(str(value))
+        except ValueError:
+            raise BadArguments(f"{wrong} neither true nor false") from None
 
     if argument.kind == "number":
         try:

@@ -10,9 +10,11 @@ import difflib
 import importlib
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from celeriac._core.model.stores.tls import find_tls_options
+from celeriac._core.rules.flags import flag_of
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 
 DEFAULT_CONNECT_TIMEOUT_S = 4.0
@@ -22,8 +24,6 @@ DEFAULT_DEAD_EXPIRES_S = 30 * 86400.0
 
 TLS_SWITCHES = ("ssl", "tls", "use_ssl", "broker_use_ssl", "redis_backend_use_ssl")
 """The options that turn TLS on. The value is a flag, or a dictionary of further TLS options."""
-_TRUE = frozenset({"1", "true", "yes", "on"})
-_FALSE = frozenset({"0", "false", "no", "off", ""})
 
 
 def reject_misspelled_options(options: Iterable[object], known: Collection[str], transport: str) -> None:
@@ -96,14 +96,16 @@ def load_credential_provider(provider: Any) -> Callable[[], tuple[str, str]] | N
 
 def parse_flag(name: str, value: Any) -> bool:
     """Return the value of an option that is true or false, also as text. None is false. Raises StoreMisconfigured."""
-    text = "" if value is None else str(value).lower()
-    if text not in _TRUE | _FALSE:
-        raise StoreMisconfigured(f"{name}={value!r}: expected true or false")
-    return text in _TRUE
+    try:
+        return value is not None and flag_of(str(value))
+    except ValueError:
+        raise StoreMisconfigured(f"{name}={value!r}: expected true or false") from None
 
 
 def refuse_tls_options(url: str, options: Mapping[str, Any], system: str, fix: str) -> None:
     """Raise StoreMisconfigured if `url` or `options` has a TLS option, other than a switch that is off."""
     for name, value in find_tls_options(url, options).items():
-        if name not in TLS_SWITCHES or str(value).lower() not in _FALSE:
-            raise StoreMisconfigured(f"the TLS option {name} cannot be applied to {system}; remove it, or {fix}")
+        with suppress(ValueError):  # such as a dictionary of TLS options
+            if name in TLS_SWITCHES and not flag_of(str(value)):
+                continue
+        raise StoreMisconfigured(f"the TLS option {name} cannot be applied to {system}; remove it, or {fix}")
