@@ -16,9 +16,9 @@ from celeriac._client.protocols import TaskLike
 from celeriac._core.model.calls.policy import PoolPolicy
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
+from celeriac._core.rules.wording import listed
 from celeriac._core.system.memory import can_measure_growth
 from celeriac.worker.config import WorkerConfig, with_pools_of
-from celeriac.worker.log import abbreviate
 
 log = logging.getLogger("celeriac.worker")
 
@@ -61,7 +61,7 @@ def check_memory_limits(config: WorkerConfig, tasks: Collection[TaskLike], *, is
 
     for (source, place), names in skipped.items():
         text = "%s cannot be enforced %s, so any calls of these tasks that reach this worker run without it: %s"
-        log.warning(text, source, place, abbreviate(names), extra={"action": "memory_limit_skipped"})
+        log.warning(text, source, place, listed(sorted(names), 5), extra={"action": "memory_limit_skipped"})
 
 
 def _obstacle_in(pool: PoolPolicy, *, is_embedded: bool) -> tuple[str, str] | None:

@@ -16,12 +16,13 @@ from typing import TypeVar
 import click
 from msgspec import Struct
 
+from celeriac._core.rules.wording import counted
 from celeriac._core.system.signals import collect_stop_signals
 from celeriac.cli.command import json_option
 from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError
 from celeriac.cli.output import as_data
-from celeriac.cli.output.text import counted, one_line
+from celeriac.cli.output.text import one_line
 from celeriac.cli.typed_options import pass_group, stacked
 from celeriac.operations import BulkAction, BulkReport
 

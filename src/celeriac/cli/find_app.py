@@ -19,6 +19,7 @@ from types import ModuleType, TracebackType
 from typing import Any
 
 from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.rules.wording import listed
 from celeriac.app.base import Celeriac
 
 _NAMES = ("app", "celery")
@@ -247,10 +248,7 @@ def _app_in_celery_submodule(module: ModuleType) -> Celeriac | None:
 
 def _listing(module: ModuleType) -> str:
     names = sorted(name for name in vars(module) if not name.startswith("_"))
-    if not names:
-        return "no public names"
-    shown = ", ".join(names[:_LISTED_MAX])
-    return f"{shown} and {len(names) - _LISTED_MAX} more" if len(names) > _LISTED_MAX else shown
+    return listed(names, _LISTED_MAX) or "no public names"
 
 
 def _advice(module: ModuleType, name: str) -> str:

@@ -17,12 +17,12 @@ import click
 import msgspec
 
 from celeriac._core.monitoring.worker_registry import LOST_S
+from celeriac._core.rules.wording import counted
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.bulk import PROGRESS_S, BulkOptions
 from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET, EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.output import as_data
-from celeriac.cli.output.text import counted
 from celeriac.operations import Operations
 from celeriac.operations.deployment.hand_back import HandBack, HandBackPreview, KeptTask, Obstacle, WorkersRunning
 

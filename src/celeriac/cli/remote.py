@@ -27,6 +27,7 @@ from celeriac._core.control.commands import (
     commands_of,
     find_command,
 )
+from celeriac._core.rules.wording import counted
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.admin import check_shared
 from celeriac.cli.command import CliCommand, OverridableOption, check_command, names_app
@@ -42,7 +43,6 @@ from celeriac.cli.filters import names_option
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, import_app, notice, suggest_command
 from celeriac.cli.output.as_data import dump
-from celeriac.cli.output.text import counted
 from celeriac.cli.typed_options import Decorator, pass_group, read_group, stacked
 from celeriac.worker.control.custom import CUSTOM_COMMANDS, CustomCommand
 

@@ -14,6 +14,7 @@ from celeriac._core.model.advice.extras import pip_command
 from celeriac._core.model.calls.policy import EnginePolicy, TaskPolicy
 from celeriac._core.model.message import Head
 from celeriac._core.pools.pool import HostedPool
+from celeriac._core.rules.wording import listed
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac._core.wire.ipc import LoopBlockedFrame, OverMemoryFrame
 from celeriac.worker.config import WorkerConfig
@@ -97,7 +98,7 @@ def log_pool_warnings(config: WorkerConfig, tasks: Sequence[TaskPolicy]) -> None
             "tasks that request the pool %s run in %s because this worker has no such pool: %s",
             pool,
             default,
-            abbreviate(wanting),
+            listed(sorted(wanting), _NAMES_MAX),
             extra={"action": "pool_missing", "data": {"pool": pool, "instead": default, "tasks": len(wanting)}},
         )
 
@@ -157,13 +158,6 @@ def _log_thread_limits(policy: EnginePolicy, tasks: Sequence[TaskPolicy], defaul
         logging.WARNING if is_limited else logging.INFO,
         "a soft time limit cannot interrupt a blocking C call on a thread and is raised only when the call "
         "returns; a hard limit ends the process%s",
-        f" ({abbreviate(limited)})" if limited else "",
+        f" ({listed(sorted(limited), _NAMES_MAX)})" if limited else "",
         extra={"action": "soft_limits_on_threads", "data": {"tasks": len(limited)}},
     )
-
-
-def abbreviate(names: Sequence[str]) -> str:
-    """Return the first few names in order, and the number of the others."""
-    shown = sorted(names)[:_NAMES_MAX]
-    more = len(names) - len(shown)
-    return ", ".join(shown) + (f" and {more} more" if more else "")

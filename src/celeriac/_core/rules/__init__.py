@@ -13,6 +13,7 @@ validated. The other subjects are:
 - `argument_names.py` decides whether the positional arguments of a task can be named by its parameters.
 - `censor.py` masks the secrets in settings and task attributes that are shown.
 - `typed_names.py` trims the names that an operator types.
+- `durations.py`, `flags.py` and `wording.py` read and write durations, true and false, counts and lists as people do.
 - `workflow/` builds workflows, and decides which steps follow an outcome.
 - `schedule/` computes when periodic tasks are due.
 """

@@ -8,6 +8,7 @@ import click
 from msgspec.structs import asdict
 
 from celeriac._core.model.stores.failures import FailureTotals
+from celeriac._core.rules.wording import counted
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.admin import open_operations, report_missing_database
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, run_bulk, warn_of_unreadable
@@ -15,7 +16,6 @@ from celeriac.cli.command import CliCommand, CliGroup, json_option
 from celeriac.cli.failure_options import filter_options, selected_failures, selection_options
 from celeriac.cli.invocation import Invocation, load_app, notice, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.cli.output.text import counted
 from celeriac.operations import FailureFilter, Operations
 
 _EPILOG = """

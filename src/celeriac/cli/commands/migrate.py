@@ -23,6 +23,7 @@ from msgspec.structs import asdict
 
 from celeriac._core.control.move_marks import refuse_marked
 from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.rules.wording import counted, listed
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.app.base import Celeriac
 from celeriac.app.migrate import Body, MigrationState, QueuedMessage, migrate_tasks
@@ -30,7 +31,6 @@ from celeriac.cli.command import CliCommand, OverridableOption
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.filters import names_option
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.output.text import counted
 from celeriac.cli.typed_options import pass_group
 from celeriac.operations.migrate.copying import Tally
 from celeriac.operations.migrate.handover import hand_over_state
@@ -201,11 +201,7 @@ def _report_left(left: Survey) -> None:
 
 
 def _listed(tallies: Mapping[str, Tally]) -> str:
-    lines = []
-    for noun, tally in tallies.items():
-        more = tally.count - len(tally.examples)
-        lines.append(f"  {noun}: {', '.join(tally.examples)}" + (f" and {more:,} more" if more else ""))
-    return "\n".join(lines)
+    return "\n".join(f"  {noun}: {listed(tally.examples, total=tally.count)}" for noun, tally in tallies.items())
 
 
 def _move_messages(

@@ -11,6 +11,7 @@ import click
 from msgspec import Struct
 
 from celeriac._core.model.errors import CeleriacError
+from celeriac._core.rules.wording import counted, listed
 from celeriac.app.base import Celeriac
 from celeriac.beat.store import ScheduleStore
 from celeriac.cli.admin import open_operations
@@ -20,7 +21,7 @@ from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.filters import names_option
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.cli.output.text import counted, one_line
+from celeriac.cli.output.text import one_line
 from celeriac.cli.typed_options import pass_group
 from celeriac.operations import BulkAction, BulkReport
 from celeriac.operations.deployment.clearing import StoreClearing
@@ -187,9 +188,7 @@ def _show(store: str, own: Mapping[str, int], uncertain: Sequence[str]) -> None:
         if count:
             click.echo(f"{count:>12,}  {one_line(name)}")
     if uncertain:
-        names = ", ".join(map(one_line, uncertain[:_LISTED_MAX]))
-        more = " and more" if len(uncertain) > _LISTED_MAX else ""
-        click.echo(f"To leave, because the owner is uncertain: {names}{more}")
+        click.echo(f"To leave, because the owner is uncertain: {listed(map(one_line, uncertain), _LISTED_MAX)}")
 
 
 def _confirm_stores(names: Collection[str], confirmed: Collection[str]) -> None:

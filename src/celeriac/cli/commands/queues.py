@@ -13,6 +13,7 @@ import click
 
 from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.errors import BackendError, ImproperlyConfigured
+from celeriac._core.rules.wording import counted
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations, report_missing_database
@@ -23,7 +24,6 @@ from celeriac.cli.filters import match_option, names_option
 from celeriac.cli.hand_back import run_hand_back
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.cli.output.text import counted
 from celeriac.cli.typed_options import pass_group, stacked
 from celeriac.operations import NotFound, Operations, QueueCounts, WaitingFilter
 from celeriac.operations.waiting.limits import describe_return_of_calls

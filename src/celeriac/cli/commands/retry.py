@@ -7,13 +7,13 @@ from collections.abc import Sequence
 import click
 from msgspec.structs import replace
 
+from celeriac._core.rules.wording import counted
 from celeriac.cli.admin import open_operations
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, run_bulk
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.failure_options import selected_failures, selection_options
 from celeriac.cli.invocation import Invocation, load_app, notice
-from celeriac.cli.output.text import counted
 from celeriac.operations import FailureFilter, Operations
 
 _EPILOG = """

@@ -11,13 +11,13 @@ import msgspec
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.ids import new_seed
 from celeriac._core.monitoring.warning_channels import Announcement, warning_channels
+from celeriac._core.rules.wording import counted
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_FAILED, CommandError
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.cli.output.text import counted
 from celeriac.cli.remote import (
     NodeReplies,
     RemoteOptions,

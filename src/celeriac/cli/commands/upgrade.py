@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from celeriac._core.rules.wording import counted, listed
 from celeriac._settings.sources import resolve
 from celeriac._settings.upgrade import SettingFinding, SettingsReview, SettingVerdict, detect_namespace, review
 from celeriac.cli.command import CliGroup, OverridableCommand, ignored_option, json_option
@@ -17,7 +18,6 @@ from celeriac.cli.failure import EXIT_FAILED, EXIT_SOFTWARE, EXIT_USAGE, Command
 from celeriac.cli.find_app import cwd_in_path, user_traceback
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.as_data import dump
-from celeriac.cli.output.text import counted
 
 _EPILOG = """
 \b
@@ -154,9 +154,8 @@ def _show(answer: SettingsReview, source: str) -> None:
             _lines([(one.written, _describe(one)) for one in found])
 
     if own:
-        names = ", ".join(one.written for one in own[:_OWN_MAX])
-        more = f", and {len(own) - _OWN_MAX} more" if len(own) > _OWN_MAX else ""
-        click.echo(f"\n{click.style('Your own', bold=True)} ({len(own)}): {names}{more}")
+        names = listed((one.written for one in own), _OWN_MAX)
+        click.echo(f"\n{click.style('Your own', bold=True)} ({len(own)}): {names}")
 
     if answer.differences:
         click.echo(f"\n{click.style('Not set, and different from Celery', bold=True)}")

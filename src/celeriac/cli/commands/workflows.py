@@ -9,6 +9,7 @@ import msgspec
 
 from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.states import PENDING, REVOKED
+from celeriac._core.rules.wording import counted
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.admin import print_history_hint
 from celeriac.cli.bulk import warn_of_unreadable
@@ -16,7 +17,7 @@ from celeriac.cli.command import CliCommand, json_option, limit_option
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_tasks, notice, suggest_command, using_app
 from celeriac.cli.output import as_data
-from celeriac.cli.output.text import counted, one_line
+from celeriac.cli.output.text import one_line
 from celeriac.cli.workflow_options import FILTER_OPTIONS, filter_options
 from celeriac.operations import FailedStep, WorkflowFilter, WorkflowGraph, WorkflowPage, WorkflowSummary
 from celeriac.operations.state_words import count_states, state_word

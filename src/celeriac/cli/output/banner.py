@@ -11,7 +11,7 @@ from msgspec import Struct
 from celeriac._core.model.calls.policy import PoolPolicy
 from celeriac._core.model.stores.facts import Durability
 from celeriac._core.model.stores.urls import mask_url
-from celeriac.cli.output.text import counted
+from celeriac._core.rules.wording import counted
 from celeriac.worker.config import WorkerConfig
 
 WIDTH = 80

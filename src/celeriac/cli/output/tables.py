@@ -13,10 +13,11 @@ from rich.table import Table
 from rich.text import Text
 
 from celeriac._core.model.stores.requirements import Resource
+from celeriac._core.rules.wording import counted
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
-from celeriac.cli.output.text import counted, in_clauses, one_line
+from celeriac.cli.output.text import in_clauses, one_line
 from celeriac.operations import DeadTask, FailureGroup, QueueKey, QueueStats, TaskMessage, WaitingTask
 from celeriac.operations.state_words import SCHEDULED, state_word
 from celeriac.operations.waiting.queues import state_of_waiting

@@ -11,11 +11,6 @@ _CLAUSE_END = re.compile(r"(?<=[.;]) ")
 _LINE_CHARS_MAX = 200
 
 
-def counted(count: int, noun: str, plural: str = "") -> str:
-    """Return a count with its noun, such as ``1 message`` or ``1,024 messages``."""
-    return f"{count:,} {noun if count == 1 else plural or f'{noun}s'}"
-
-
 def one_line(text: str, chars_max: int = 300) -> str:
     """Return the start of task data as one line: line breaks become spaces, and other controls are escaped."""
     shown = escape_controls(_WHITE_SPACE.sub(" ", text[:chars_max]))

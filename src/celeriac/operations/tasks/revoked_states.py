@@ -6,7 +6,6 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 from typing import NamedTuple
 
 from celeriac._client.control import ask_for_unacked_ids
@@ -17,12 +16,12 @@ from celeriac._core.model.errors import BackendRejected, BackendUnavailable, Cel
 from celeriac._core.model.ports import Backend, Broker
 from celeriac._core.model.states import READY_STATES, REVOKED
 from celeriac._core.model.stores.partial_writes import write_accepted
+from celeriac._core.rules.wording import listed
 from celeriac._core.wire.records import encode_failure
 from celeriac._features.durable.journals.index import unfinished_ancestors
 from celeriac._features.durable.journals.store import journals_of
 from celeriac.result.backend import make_record_head
 
-_NAMED_IDS_MAX = 10
 _REPLY_WAIT_S = 0.25
 """It is short because a web request may be revoking, and a broker counts a killed worker as listening for a while."""
 
@@ -40,9 +39,7 @@ class RevokedStates(NamedTuple):
         if not self.errors:
             return
 
-        named = ", ".join(islice(self.errors, _NAMED_IDS_MAX))
-        if len(self.errors) > _NAMED_IDS_MAX:
-            named += f" and {len(self.errors) - _NAMED_IDS_MAX:,} more"
+        named = listed(self.errors)
         error = BackendRejected(
             f"All tasks are revoked and will not start, but the result store has refused the state REVOKED for {named}: "
             f"{next(iter(self.errors.values()))}. Revoke these again once it accepts their rows."

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from celeriac._core.model.marks.internal_tasks import UNLISTED_TASKS
 from celeriac._core.model.states import FAILURE, IGNORED, RETRY, REVOKED, SUCCESS, SUSPENDED
 from celeriac._core.monitoring.history import INTERRUPTED
+from celeriac._core.rules.wording import counted
 from celeriac._features.durable.journals.views import JournalEntry, JournalEvent, JournalView
 from celeriac._features.durable.rules.entry_keys import MEMBERS_KEY, is_forgotten_block, undone_block
 from celeriac._features.durable.rules.records import StepOutcome
@@ -252,10 +253,7 @@ def _end_of(row: TimelineRow) -> float:
 def _count_marks(marks: Sequence[Mark]) -> str:
     """Return a text such as ``1 crash, 2 retries``."""
     counts = Counter(mark.kind for mark in marks)
-    plurals = _MARK_PLURALS.items()
-    return ", ".join(
-        f"{count:,} {kind if count == 1 else plural}" for kind, plural in plurals if (count := counts[kind])
-    )
+    return ", ".join(counted(counts[kind], kind, plural) for kind, plural in _MARK_PLURALS.items() if counts[kind])
 
 
 def with_attempts(row: TimelineRow, attempts: Sequence[TaskAttempt]) -> TimelineRow:

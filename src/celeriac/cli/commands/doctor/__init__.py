@@ -26,13 +26,14 @@ import click
 from msgspec import Struct
 
 from celeriac._core.model.errors import CeleriacWarning
+from celeriac._core.rules.wording import counted
 from celeriac.cli.command import CliCommand, json_option
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
 from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.as_data import dump
-from celeriac.cli.output.text import counted, in_clauses
+from celeriac.cli.output.text import in_clauses
 from celeriac.cli.typed_options import pass_group
 
 if TYPE_CHECKING:

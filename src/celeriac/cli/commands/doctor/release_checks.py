@@ -14,10 +14,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing
 
 from celeriac._core.model.errors import CeleriacError
+from celeriac._core.rules.wording import counted
 from celeriac._features.durable.dry_run import find_replay_problem
 from celeriac.app.base import Celeriac
 from celeriac.cli.commands.doctor.source_checks import Finding, Source
-from celeriac.cli.output.text import counted, one_line
+from celeriac.cli.output.text import one_line
 from celeriac.operations.deployment.release import StrandedCalls, oldest_journals
 
 _LINE_CHARS_MAX = 2000

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.stores.entities import Entities
+from celeriac._core.rules.wording import listed
 from celeriac._settings.adapters import make_state
 from celeriac._settings.addresses import backend_url, broker_url
 from celeriac._settings.entities import make_entities
@@ -88,7 +89,7 @@ def check_outside_counts(app: Celeriac, tasks: Mapping[str, Any]) -> Iterator[Fi
         text = "RabbitMQ's message counts leave out delayed tasks, the backlog of a limit, and tasks that run for long"
         yield Finding("note", "queue", f"{text}: {_USE_INSTEAD}")
     elif in_lanes and scheme.startswith(("redis", "valkey", "sentinel")):
-        named = ", ".join(in_lanes[:_NAMED_MAX]) + (" and others" if in_lanes[_NAMED_MAX:] else "")
+        named = listed(in_lanes, _NAMED_MAX)
         text = f"the calls of {named} wait by key outside the queue's list, so LLEN, KEDA's redis scaler and Flower miss them"
         yield Finding("note", "queue", f"{text}: {_USE_INSTEAD}")
 
