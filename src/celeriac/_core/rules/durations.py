@@ -9,6 +9,7 @@ from typing import SupportsFloat, Union
 
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.times.iso import parse_iso
+from celeriac._core.rules.wording import counted
 
 Duration = Union[float, timedelta, str]
 """Seconds, a timedelta, or text such as ``"3 days"`` or ``"1h 30m"``."""
@@ -66,19 +67,35 @@ def _parse_duration(duration: str) -> float:
 def duration_in_words(duration_s: float) -> str:
     """Return a finite duration in its two largest units, such as ``1 hour 30 minutes`` or ``0.25 seconds``."""
     if duration_s < _SPOKEN_UNITS_S["minute"]:
-        return _amount(round(duration_s, 2), "second")
+        return counted(_rounded(duration_s, 2), "second")
 
     parts: list[str] = []
     rest_s = round(duration_s)
     for unit, unit_s in _SPOKEN_UNITS_S.items():
         count, rest_s = divmod(rest_s, unit_s)
         if count or parts:
-            parts.append(_amount(count, unit) if count else "")
+            parts.append(counted(count, unit) if count else "")
     return " ".join(parts[:2]).rstrip()
 
 
-def _amount(count: float, unit: str) -> str:
-    return f"1 {unit}" if count == 1 else f"{count:g} {unit}s"
+def format_duration(duration_s: float, *, shows_ms: bool = False) -> str:
+    """Return a finite duration in one unit, such as ``45 s``, ``1.5 min``, ``12 h`` or ``5 days``.
+
+    An age is rounded to whole seconds, and is at least ``1 s``. A measured time needs `shows_ms`: ``9.7 ms``, ``1.6 s``.
+    """
+    if not shows_ms and duration_s < UNITS_S["m"]:
+        duration_s = round(max(1, duration_s))
+
+    unit = next((unit for unit in ("d", "h", "m", "s") if duration_s >= UNITS_S[unit]), "ms")
+    amount = duration_s / UNITS_S[unit]
+    amount = _rounded(amount, 1 if amount < 10 else 0)
+    return counted(amount, "day") if unit == "d" else f"{amount} {'min' if unit == 'm' else unit}"
+
+
+def _rounded(number: float, digits: int) -> float:
+    """Round a number, and make it an int if it is whole, so that it is shown without ``.0``."""
+    number = round(number, digits)
+    return int(number) if number % 1 == 0 else number
 
 
 def since_at(since: Since, now: float, field: str = "since") -> float:

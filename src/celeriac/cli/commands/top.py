@@ -9,6 +9,7 @@ import click
 from msgspec import to_builtins
 from msgspec.structs import replace
 
+from celeriac._core.rules.durations import format_duration
 from celeriac.cli.command import CliCommand, json_option
 from celeriac.cli.failure import CommandError
 from celeriac.cli.invocation import Invocation, suggest_command, using_app
@@ -173,9 +174,4 @@ def _describe_blocking(stats: RunStats) -> str:
 
 
 def _duration(seconds: float | None) -> str:
-    if seconds is None:
-        return "-"
-    for size_s, unit in ((3600, "h"), (60, "min"), (1, "s")):
-        if seconds >= size_s:
-            return f"{seconds / size_s:,.1f} {unit}"
-    return f"{seconds * 1000:.{int(seconds < 0.01)}f} ms"
+    return "-" if seconds is None else format_duration(seconds, shows_ms=True)

@@ -9,6 +9,7 @@ import msgspec
 
 from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.states import PENDING, REVOKED
+from celeriac._core.rules.durations import format_duration
 from celeriac._core.rules.wording import counted
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.admin import print_history_hint
@@ -132,7 +133,7 @@ def _say_what_is_missing(invocation: Invocation, page: WorkflowPage) -> None:
 def _show_rows(invocation: Invocation, listed: Sequence[WorkflowSummary]) -> None:
     from rich.text import Text
 
-    from celeriac.cli.output.tables import format_duration, make_display, table
+    from celeriac.cli.output.tables import make_display, table
 
     display = make_display(invocation)
     now = display.now
@@ -177,8 +178,6 @@ def _progress_of(workflow: WorkflowSummary) -> str:
 
 def _wait_of(workflow: WorkflowSummary, now: float) -> str:
     """Return a text such as ``event approved, 3 h left``, or an empty one."""
-    from celeriac.cli.output.tables import format_duration
-
     parts = [one_line(workflow.waits_for)]
     # An event has to be sent to the called task that waits for it.
     if workflow.recipient_id not in {None, workflow.id}:

@@ -9,7 +9,8 @@ from typing import Any
 from rich.text import Text
 
 from celeriac._core.control.messages import queue_of_task
-from celeriac.cli.output.tables import Display, count, format_duration, shorten, table
+from celeriac._core.rules.durations import format_duration
+from celeriac.cli.output.tables import Display, count, shorten, table
 
 _CALL_MAX = 80
 """Maximum length of displayed arguments; ``--json`` shows them in full."""

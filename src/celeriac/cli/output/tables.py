@@ -1,4 +1,4 @@
-"""Table and duration formatting. This module imports `rich`, so only commands that print tables import it."""
+"""Table formatting. This module imports `rich`, so only commands that print tables import it."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from celeriac._core.model.stores.requirements import Resource
+from celeriac._core.rules.durations import format_duration
 from celeriac._core.rules.wording import counted
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.invocation import Invocation
@@ -22,9 +23,6 @@ from celeriac.operations import DeadTask, FailureGroup, QueueKey, QueueStats, Ta
 from celeriac.operations.state_words import SCHEDULED, state_word
 from celeriac.operations.waiting.queues import state_of_waiting
 
-_MINUTE_S = 60
-_HOUR_S = 3600
-_DAY_S = 86400
 _ERROR_CHARS_MAX = 1000  # more than a worker keeps of an error
 _ARGUMENTS_MAX = 80
 """Maximum length of displayed arguments; ``--json`` shows them in full."""
@@ -232,16 +230,3 @@ def show_resources(display: Display, resources: Iterable[Resource]) -> None:
     for each in resources:
         rows.add_row(Text(each.kind), Text(each.name), Text(", ".join(each.rights)), Text(each.purpose))
     display.console.print(rows)
-
-
-def format_duration(seconds: float) -> str:
-    """Format a duration in a single unit: 45 s, 12 min, 3 h, 5 days."""
-    if seconds < 1:
-        return "1 s"
-    if seconds < _MINUTE_S:
-        return f"{seconds:.0f} s"
-    if seconds < _HOUR_S:
-        return f"{seconds / _MINUTE_S:.0f} min"
-    if seconds < _DAY_S:
-        return f"{seconds / _HOUR_S:.0f} h"
-    return counted(round(seconds / _DAY_S), "day")

@@ -12,10 +12,11 @@ from rich.table import Table
 from rich.text import Text
 
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, STARTED, SUCCESS
+from celeriac._core.rules.durations import format_duration
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.commands.events.keys import KeyCommands, reading_keys
 from celeriac.cli.invocation import Invocation
-from celeriac.cli.output.tables import count, format_duration, make_display, shorten, table
+from celeriac.cli.output.tables import count, make_display, shorten, table
 from celeriac.events.dumper import one_line
 from celeriac.events.state import State, Task
 
