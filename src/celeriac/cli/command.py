@@ -10,7 +10,6 @@ Besides the options with which a command is defined, there are three kinds:
 
 from __future__ import annotations
 
-import difflib
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -22,14 +21,12 @@ import click
 from msgspec import Struct
 
 from celeriac._core.model.errors import CeleriacError
+from celeriac._core.rules.options import nearest
 from celeriac._settings.pools import UnknownPool
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, import_app, notice
 from celeriac.cli.typed_options import Callback, Decorator
 from celeriac.cli.user_options import load_options, loaded_options, take_values
-
-DID_YOU_MEAN_CUTOFF = 0.6
-"""Minimum similarity for suggesting a name (1 means identical)."""
 
 _GLOBAL_OPTIONS = {
     "-A": "-A proj",
@@ -199,8 +196,8 @@ def check_command(name: str, known: Iterable[str]) -> None:
     names = list(known)
     if name in names or name.startswith("-"):
         return
-    near = difflib.get_close_matches(name, names, n=1, cutoff=DID_YOU_MEAN_CUTOFF)
-    hint = f"Did you mean `{near[0]}`?" if near else f"Available commands: {', '.join(names)}."
+    near = nearest(name, names, is_wrong=True)
+    hint = f"Did you mean `{near}`?" if near else f"Available commands: {', '.join(names)}."
     raise CommandError(f"Unknown command {name!r}.", hint, EXIT_USAGE)
 
 
@@ -290,6 +287,6 @@ def without_none(options: dict[str, Any]) -> dict[str, Any]:
 
 def suggest_task(name: str, known: list[str]) -> str:
     """Return " Did you mean ...?" for an unknown task name, or an empty string."""
-    near = [each for each in known if each.endswith(f".{name}")]  # a function name given without its module
-    near = near or difflib.get_close_matches(name, known, n=1, cutoff=DID_YOU_MEAN_CUTOFF)
-    return f" Did you mean {near[0]}?" if near else ""
+    near = next((each for each in known if each.endswith(f".{name}")), None)  # a function name without its module
+    near = near or nearest(name, known, is_wrong=True)
+    return f" Did you mean {near}?" if near else ""

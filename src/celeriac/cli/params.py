@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import json
 import logging
 import math
@@ -18,10 +17,10 @@ import click
 from celeriac._core.model.errors import ImproperlyConfigured, InvalidArgument
 from celeriac._core.model.message import PRIORITY_MAX
 from celeriac._core.rules.durations import seconds_of, since_at
+from celeriac._core.rules.options import nearest
 from celeriac._core.rules.typed_names import trimmed
 from celeriac._settings.pools import parse_pool_names
 from celeriac._settings.validate import is_auto
-from celeriac.cli.command import DID_YOU_MEAN_CUTOFF
 
 if TYPE_CHECKING:
     _ParamType = click.ParamType[Any]
@@ -234,8 +233,8 @@ class LogLevelType(_ParamType):
             return "WARNING"
         if text in self._NAMES:
             return "CRITICAL" if text == "FATAL" else text
-        near = difflib.get_close_matches(text, self._NAMES, n=1, cutoff=DID_YOU_MEAN_CUTOFF)
-        meant = f" Did you mean {near[0]}?" if near else ""
+        near = nearest(text, self._NAMES, is_wrong=True)
+        meant = f" Did you mean {near}?" if near else ""
         return self.fail(f"{value!r} is not a log level. Use one of {', '.join(self._NAMES)}.{meant}", param, ctx)
 
 

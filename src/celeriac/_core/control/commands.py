@@ -10,8 +10,7 @@ undoes such a change, although every worker has confirmed it. So each command th
 
 from __future__ import annotations
 
-import difflib
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from math import inf, nan
 from typing import Any, Literal
 
@@ -19,12 +18,11 @@ from msgspec import Struct
 
 from celeriac._core.model.advice.tolerance import is_tolerant
 from celeriac._core.rules.flags import flag_of
+from celeriac._core.rules.options import nearest
 
 Kind = Literal["inspect", "control"]
 """The kind of a command: `inspect` commands only read, and `control` commands change something."""
 
-_CLOSE = 0.6
-"""The minimum similarity for suggesting a name, where 1 means equal."""
 _SHOWN_MAX = 200
 """Invalid values are cut to this length in messages, because the sender controls their length."""
 
@@ -357,12 +355,6 @@ def commands_of(kind: Kind) -> list[Command]:
     return [command for command in _DECLARED if command.kind == kind and command.is_visible]
 
 
-def nearest(name: str, names: Iterable[str]) -> str | None:
-    """Return the closest match for `name` among `names`, or None."""
-    close = difflib.get_close_matches(name, list(names), n=1, cutoff=_CLOSE)
-    return close[0] if close else None
-
-
 def checked_arguments(command: Command, given: Mapping[str, Any]) -> dict[str, Any]:
     """Validate the given arguments of a command and fill in the defaults.
 
@@ -372,7 +364,7 @@ def checked_arguments(command: Command, given: Mapping[str, Any]) -> dict[str, A
     declared = {argument.name: argument for argument in command.arguments}
     for name in given:
         if name not in declared:
-            near = nearest(name, declared)
+            near = nearest(name, declared, is_wrong=True)
             known = f"; did you mean {near!r}?" if near else f"; it takes {', '.join(declared) or 'no arguments'}"
             raise BadArguments(f"{command.name} has no argument {name!r}{known}")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import os
 import re
 import socket
@@ -13,6 +12,7 @@ from typing import Any
 from msgspec import Struct
 
 from celeriac._core.model.stores.tls import find_tls_options
+from celeriac._core.rules.options import nearest
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.base.options import TLS_SWITCHES, parse_flag
 from celeriac.adapters.base.tls_contexts import shared_context
@@ -211,8 +211,8 @@ def _flatten(url: str, options: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
 
 def _unsupported(given: str, supported: Collection[str]) -> StoreMisconfigured:
     names = [f"ssl_{name}" for name in supported]
-    close = [name for name in difflib.get_close_matches(given, OPTION_NAMES, n=1, cutoff=0.85) if name in names]
-    fix = f"did you mean {close[0]}?" if close else f"remove it. The options are: {', '.join(['ssl', *names])}"
+    close = nearest(given, OPTION_NAMES, is_wrong=True)
+    fix = f"did you mean {close}?" if close in names else f"remove it. The options are: {', '.join(['ssl', *names])}"
     return StoreMisconfigured(f"the TLS option {given} cannot be applied to this connection; {fix}")
 
 
