@@ -7,6 +7,7 @@ from datetime import datetime, timezone
 from typing import Any
 
 from celeriac._core.runtime.plain_text import escape_controls
+from celeriac._core.runtime.recent import RecentDict
 from celeriac.events.messages import Event
 
 _LABELS = {
@@ -21,7 +22,7 @@ class Dumper:
     """A formatter of events. It remembers the calls of recent tasks, because few events include them."""
 
     def __init__(self) -> None:
-        self._calls: dict[str, str] = {}
+        self._calls = RecentDict[str, str](_NAMES_MAX)
 
     def line(self, event: Event) -> str:
         """Return an event as one line, without a newline."""
@@ -40,8 +41,6 @@ class Dumper:
         """Describe the event's task, and remove the fields that the description contains."""
         uuid = one_line(fields.pop("uuid"))
         if kind in ("task-received", "task-sent"):
-            if len(self._calls) >= _NAMES_MAX:
-                self._calls.pop(next(iter(self._calls)))
             name, args, kwargs = (one_line(fields.pop(key, None)) for key in ("name", "args", "kwargs"))
             self._calls[uuid] = f"{name}({uuid}) args={args} kwargs={kwargs}"
         return self._calls.get(uuid, f"?({uuid})")

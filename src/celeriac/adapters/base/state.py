@@ -33,7 +33,7 @@ from celeriac._core.model.marks.cancel_scope import REVOKED_MAX, revocable_ids, 
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore, Broker, OptionalState, SortedStore, StateBackend
 from celeriac._core.model.ports.markers import ForeignState
-from celeriac._core.runtime.recent import RecentTimes
+from celeriac._core.runtime.recent import RecentDict
 from celeriac.adapters.base.circuit_breaker import CircuitBreaker
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.identity import BrokerIdentity
@@ -224,7 +224,7 @@ class BrokerState(OptionalState):
         self._store = store
         self._paused: dict[str, tuple[float, bool]] = {}
         """Per queue, the monotonic expiry of the cached pause state, and that state."""
-        self._revoked_ids = RecentTimes(REVOKED_MAX)
+        self._revoked_ids = RecentDict[str, float](REVOKED_MAX)
         self._unstored_ids: set[str] = set()
         """Cancellations that an outage has kept from the store."""
 
@@ -261,7 +261,7 @@ class BrokerState(OptionalState):
 
     def note_revoked(self, ids: Sequence[str]) -> None:
         """See `OptionalState.note_revoked`."""
-        self._revoked_ids.update(ids, time.time())
+        self._revoked_ids.update(dict.fromkeys(ids, time.time()))
 
     def known_cancelled(self, messages: Sequence[Message]) -> dict[str, float]:
         """Return the time of each cancellation that applies to these delivered messages, by the cancelled id.

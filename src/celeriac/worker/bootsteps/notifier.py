@@ -12,10 +12,8 @@ from __future__ import annotations
 
 import pkgutil
 import time
-from collections import OrderedDict
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
 
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.failures import exception_of
@@ -23,6 +21,7 @@ from celeriac._core.model.errors import ImproperlyConfigured, TaskError
 from celeriac._core.model.message import Delivery, Head
 from celeriac._core.model.runs.run import ExceptionInfo, OutcomeSummary, Runnable
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
+from celeriac._core.runtime.recent import RecentDict
 from celeriac._core.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
 from celeriac._core.system.signals import Signals, signal_number
 from celeriac._core.wire.ipc import DoneFrame
@@ -76,9 +75,9 @@ class TaskNotifier:
         self._consumer = consumer
         self.hooked = request_classes(tasks)
         """The `Request` class of each task that has hooks."""
-        self._requests: OrderedDict[str, Request] = OrderedDict()
+        self._requests = RecentDict[str, Request](_REQUESTS_MAX)
         """The requests with hooks, by `_key_of`."""
-        self._terminated_by: OrderedDict[str, str] = OrderedDict()
+        self._terminated_by = RecentDict[str, str](_REQUESTS_MAX)
         """By task id, the name of the signal with which the task is being terminated."""
 
     def request_of(self, delivery: Delivery, head: Head) -> Request:
@@ -88,7 +87,7 @@ class TaskNotifier:
             cls = self.hooked.get(head.task, Request)
             request = cls(delivery, head=head, task=self.tasks[head.task], config=self._config)
             if head.task in self.hooked:
-                _remember(self._requests, _key_of(head), request)
+                self._requests[_key_of(head)] = request
         return request
 
     def describe(self, claimed: ClaimedTask) -> Request:
@@ -133,7 +132,7 @@ class TaskNotifier:
 
     def note_terminated(self, task_id: str, signal_name: str) -> None:
         """Remember the signal that terminates a task, for `task_revoked`."""
-        _remember(self._terminated_by, task_id, signal_name)
+        self._terminated_by[task_id] = signal_name
 
     def finish(self, delivery: Delivery, head: Head, done: DoneFrame) -> None:
         """Call the hook for an outcome that a child has reported. For one that the node has decided, see `end`."""
@@ -186,12 +185,6 @@ def _key_of(head: Head) -> str:
 
 def _wall_time(monotonic_at: float) -> float:
     return time.time() - (time.monotonic() - monotonic_at)
-
-
-def _remember(known: OrderedDict[str, Any], key: str, value: Any) -> None:
-    known[key] = value
-    if len(known) > _REQUESTS_MAX:
-        known.popitem(last=False)
 
 
 def _exception_info(summary: OutcomeSummary) -> ExceptionInfo:

@@ -44,7 +44,7 @@ from celeriac._core.model.runs.run import Runnable
 from celeriac._core.model.stores.entities import Exchange, Queue
 from celeriac._core.model.stores.partial_writes import write_accepted
 from celeriac._core.pools.inspection import InspectedChild
-from celeriac._core.runtime.recent import RecentSet
+from celeriac._core.runtime.recent import RecentDict
 from celeriac._core.system.processes import resource_usage
 from celeriac._core.system.readings import resident_bytes_of
 from celeriac._core.system.signals import signal_number
@@ -133,7 +133,7 @@ class CommandHandlers:
         self._backend = backend
 
         self._began_at = time.monotonic()
-        self._revoked = RecentSet[str](REVOKED_MAX)
+        self._revoked = RecentDict[str, None](REVOKED_MAX)
         self._memory = MemoryUse()
         self.queues = config.queues
         """The queues that the node was last asked to consume from."""
@@ -432,9 +432,9 @@ class CommandHandlers:
         new_ids = [task_id for task_id in received or () if isinstance(task_id, str) and task_id not in self._revoked]
         self.store_revoked(new_ids[-REVOKED_MAX:])
 
-        known = RecentSet[str](REVOKED_MAX)
+        known = RecentDict[str, None](REVOKED_MAX)
         if not arguments["stored"]:
-            known.update(self._list_cancelled())
+            known.update(dict.fromkeys(self._list_cancelled()))
         known.update(self._revoked)
 
         at = time.monotonic()
@@ -625,7 +625,7 @@ class CommandHandlers:
         """Remember task ids for the `revoked` and `hello` commands, and in the state file."""
         if self._state_file is not None:
             self._state_file.add([task_id for task_id in ids if task_id not in self._revoked])
-        self._revoked.update(ids)
+        self._revoked.update(dict.fromkeys(ids))
 
     def _revoke_journals(
         self, untold: Sequence[str], revoked: Sequence[str], terminate: bool, snapshot: NodeSnapshot

@@ -21,7 +21,7 @@ from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.marks.cancel_scope import REVOKED_MAX, revocable_ids, with_revocations
 from celeriac._core.model.message import Delivery, Message
 from celeriac._core.model.ports import OptionalState
-from celeriac._core.runtime.recent import RecentSet, RecentTimes
+from celeriac._core.runtime.recent import RecentDict
 from celeriac._core.wire.protocol2 import decode_stamps
 
 STAMPS_MAX = 10_000
@@ -46,11 +46,11 @@ class RevokedStamps:
     """A bounded set of revoked stamp values."""
 
     def __init__(self) -> None:
-        self.values = RecentSet[tuple[str, str]](STAMPS_MAX)
+        self.values = RecentDict[tuple[str, str], None](STAMPS_MAX)
 
     def add(self, headers: Mapping[str, list[Any]]) -> None:
         """Add stamp values, evicting the oldest beyond `STAMPS_MAX`."""
-        self.values.update((name, str(value)) for name, values in headers.items() for value in values)
+        self.values.update({(name, str(value)): None for name, values in headers.items() for value in values})
 
     def cover(self, stamps: Mapping[str, Any]) -> bool:
         """Return whether any value of the given stamps is revoked."""
@@ -74,7 +74,7 @@ class RevokedTasks:
         self._store = store
         self._stamps = RevokedStamps()
         self._keeps_ids = keeps_ids
-        self._ids = RecentTimes(REVOKED_MAX)
+        self._ids = RecentDict[str, float](REVOKED_MAX)
         self.any = False
         """Whether any revocation is remembered here. While it is False, the node does not call `apply_to`."""
 
@@ -87,7 +87,7 @@ class RevokedTasks:
             return cancelled_in(state, event)
         if self._keeps_ids:
             self.any = True
-            self._ids.update(event.ids, time.time())
+            self._ids.update(dict.fromkeys(event.ids, time.time()))
         elif self._store is not None:
             self._store.note_revoked(event.ids)
         return event

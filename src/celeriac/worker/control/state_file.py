@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from celeriac._core.model.errors import ImproperlyConfigured
-from celeriac._core.runtime.recent import RecentSet
+from celeriac._core.runtime.recent import RecentDict
 
 log = logging.getLogger("celeriac.worker")
 
@@ -52,10 +52,10 @@ class StateFile:
 
     def _compact(self) -> list[str]:
         """Rewrite the file with the latest distinct ids, and return them."""
-        ids = RecentSet[str](self._ids_max)
+        ids = RecentDict[str, None](self._ids_max)
         for line in self._path.read_bytes().splitlines():
             with suppress(msgspec.DecodeError, UnicodeDecodeError):  # a line that a crash has cut short
-                ids.update([msgspec.json.decode(line, type=str)])
+                ids[msgspec.json.decode(line, type=str)] = None
         kept = list(ids)
         temporary = self._path.with_suffix(".new")
         temporary.write_bytes(_encode(kept))

@@ -34,6 +34,7 @@ from msgspec import Struct
 from celeriac._core.model.message import Ack, Record, Settlement
 from celeriac._core.model.ports import Backend, StoreAdapter
 from celeriac._core.model.states import SUCCESS
+from celeriac._core.runtime.recent import RecentDict
 
 _FAILURES_MAX = 5
 """The counted failures that make a refusal. An overloaded store fails writes at random, so one would prove little."""
@@ -76,8 +77,8 @@ class WriteEvidence:
 
     def __init__(self, done_at: Callable[[Record], float]) -> None:
         self._done_at = done_at
-        self.failures: dict[Hashable, _Failing] = {}
-        """These settlements, by `_key_of` each."""
+        self.failures = RecentDict[Hashable, _Failing](_REMEMBERED_MAX)
+        """These settlements, by `_key_of` each. One whose lease is lost may never return."""
         self._taking_tests: set[int] = set()
         """The `id()` of each store that has ever taken a test record."""
         self._latest_ids: dict[str, str] = {}
@@ -113,8 +114,6 @@ class WriteEvidence:
     def _failing_of(self, settlement: Settlement) -> _Failing:
         key = _key_of(settlement)
         if key not in self.failures:
-            if len(self.failures) >= _REMEMBERED_MAX:  # a settlement whose lease is lost may never return
-                del self.failures[next(iter(self.failures))]
             self.failures[key] = _Failing("" if settlement.head is None else settlement.head.task, time.time())
         return self.failures[key]
 

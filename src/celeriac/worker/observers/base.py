@@ -19,6 +19,7 @@ from celeriac._core.model.message import Delivery, Head, Requeue
 from celeriac._core.model.runs.run import DiscardReason
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
 from celeriac._core.pools.pool import ChildExit
+from celeriac._core.runtime.recent import RecentDict
 from celeriac._core.runtime.throttle import LogThrottle
 from celeriac._core.wire.ipc import DoneFrame, FromChild
 from celeriac.worker.node.context import NodeContext
@@ -142,7 +143,7 @@ class Observers:
         self._error_logs = LogThrottle(1, _ERROR_LOG_S)
         self._started: set[int] = set()
         """The running jobs whose start has been reported."""
-        self._set_aside: set[str] = set()
+        self._set_aside = RecentDict[str, None](_SET_ASIDE_MAX)
         """The ids of the messages that were given back unstarted, and will be delivered again."""
 
     def set_watching(self, watching: list[NodeObserver]) -> None:
@@ -186,7 +187,7 @@ class Observers:
             head = arrival.head
             properties = arrival.delivery.message.properties
             if head is not None and head.id in self._set_aside:
-                self._set_aside.remove(head.id)
+                del self._set_aside[head.id]
                 continue
 
             # A continuation is a message that resumes a durable task after a wait. It is not reported as received,
@@ -313,9 +314,7 @@ class Observers:
             if delivery is not None:
                 is_given_back = item.is_move or (type(item.verdict) is Requeue and not item.verdict.crashed)
                 if is_given_back:
-                    if len(self._set_aside) >= _SET_ASIDE_MAX:
-                        self._set_aside.clear()
-                    self._set_aside.add(delivery.message.id)
+                    self._set_aside[delivery.message.id] = None
 
             if item.ended is not None and item.head is not None:
                 self._report_end(item.head, delivery, item.ended)

@@ -16,6 +16,7 @@ from celeriac._core.model.message import Bury, Delivery, Head, Requeue
 from celeriac._core.model.runs.run import OutcomeSummary
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac._core.model.times.iso import utc_iso
+from celeriac._core.runtime.recent import RecentDict
 from celeriac._core.system.signals import signal_number
 from celeriac._core.wire.ipc import DoneFrame
 from celeriac._core.wire.saferepr import saferepr
@@ -38,7 +39,7 @@ class EventObserver(NodeObserver):
         self._note = emitter.note
         self._state = context.state
         self._clock = context.clock
-        self._signals: dict[str, int] = {}
+        self._signals = RecentDict[str, int](_SIGNALS_MAX)
         """The signal sent to terminate a task, by task id."""
 
     def switch(self, is_on: bool) -> bool:
@@ -98,8 +99,6 @@ class EventObserver(NodeObserver):
         """Remember the signal that is terminating a running job, for its ``task-revoked`` event."""
         if interrupt.how != "terminate":
             return
-        if len(self._signals) >= _SIGNALS_MAX:
-            self._signals.clear()
         try:
             self._signals[job.head.id] = signal_number(interrupt.signal)
         except ValueError:  # an unknown signal from another client falls back to SIGTERM

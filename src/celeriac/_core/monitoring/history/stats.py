@@ -17,6 +17,7 @@ from msgspec import Struct, field
 from celeriac._core.limits.keys import digest_of
 from celeriac._core.model.ports import AtomicKvStore, KvStore
 from celeriac._core.monitoring.stats import SummaryTable
+from celeriac._core.runtime.recent import RecentDict
 from celeriac._core.runtime.unreadable import decode_or_warn
 from celeriac._core.runtime.updates import attempts
 
@@ -52,7 +53,7 @@ class StatsWriter:
 
     def __init__(self, kv: AtomicKvStore) -> None:
         self._kv = kv
-        self._unwritten: dict[str, _Addition] = {}
+        self._unwritten = RecentDict[str, _Addition](_UNWRITTEN_MAX)
         self._current: _Addition | None = None
         """The addition that may have been stored already, and therefore must not change."""
 
@@ -78,8 +79,6 @@ class StatsWriter:
             if key not in self._unwritten:
                 self._unwritten[key] = _Addition(key, ttl_s=interval_s * (count + 1), has_values=has_values)
             _merge(self._unwritten[key].table, table, has_values=has_values)
-        while len(self._unwritten) > _UNWRITTEN_MAX:
-            del self._unwritten[next(iter(self._unwritten))]
 
     def flush(self) -> None:
         """Write what was added.
@@ -90,7 +89,7 @@ class StatsWriter:
         keys = list(self._unwritten)[:_READ_TOGETHER_MAX]
         values = dict(zip(keys, self._kv.get_many(keys), strict=True)) if keys else {}
         while self.has_unwritten:
-            addition = self._current or self._unwritten.pop(next(iter(self._unwritten)))
+            addition = self._current or self._unwritten.popitem(last=False)[1]
             self._current = addition
             for _ in attempts(addition.key):
                 if self._try_write(addition, values):

@@ -15,6 +15,7 @@ from collections.abc import Container
 from celeriac._core.model.errors import BackendRejected
 from celeriac._core.model.message import Record
 from celeriac._core.model.states import SUCCESS
+from celeriac._core.runtime.recent import RecentDict
 from celeriac._core.runtime.throttle import LogThrottle
 from celeriac._core.wire.records import RecordHead, encode_failure
 
@@ -49,7 +50,7 @@ class ReplyCache:
         self._records: OrderedDict[str, tuple[Record, float]] = OrderedDict()
         """Records with their arrival times, oldest first, except that `_evict` moves a wanted one to the end."""
         self._bytes = 0
-        self._dropped: OrderedDict[str, None] = OrderedDict()
+        self._dropped = RecentDict[str, None](_DROPPED_MAX)
         self._warnings = LogThrottle(1, _WARN_INTERVAL_S)
 
     def __len__(self) -> int:
@@ -121,8 +122,6 @@ class ReplyCache:
             del self._records[task_id]
             self._bytes -= _size(record)
             self._dropped[task_id] = None
-            if len(self._dropped) > _DROPPED_MAX:
-                self._dropped.popitem(last=False)
 
             if self._warnings.allow(now):
                 log.warning("task %s: %s", task_id, _DROPPED, extra={"action": "results_dropped"})
