@@ -35,6 +35,7 @@ from celeriac.adapters.table import Adapter, backend_row, broker_row
 
 
 def app_name(conf: Settings) -> str:
+    """Return the name of the app that has these settings, or an empty string."""
     return str(getattr(conf.bound_app, "main", None) or "")
 
 
@@ -153,6 +154,7 @@ def _row_settings(conf: Settings, row: Adapter) -> dict[str, Any]:
 
 
 def broker_options(conf: Settings, address: BrokerAddress, row: Adapter) -> dict[str, Any]:
+    """Return the options of the broker at `address`. Its own transport options take precedence."""
     derived = _amqp_options(conf) if row.name == "amqp" else {}
     options = {**_options(conf, address.url), **_broker_tls(address), **derived, **_row_settings(conf, row)}
     return {**options, **address.transport_options}

@@ -25,6 +25,7 @@ def find_ineffective_options(conf: Settings) -> list[tuple[str, str]]:
 
 
 def ineffective_for_broker(conf: Settings) -> Iterator[tuple[str, str]]:
+    """Yield each setting or option that has no effect on the configured broker, with the reason."""
     for url in (broker_url(conf), broker_url(conf, for_writing=True)):
         yield from find_replaced_transport(url)
         yield from find_for_broker(conf, url, keeps_results=url == backend_url(conf))
@@ -37,6 +38,7 @@ def ineffective_for_broker(conf: Settings) -> Iterator[tuple[str, str]]:
 
 
 def ineffective_for_backend(conf: Settings) -> Iterator[tuple[str, str]]:
+    """Yield each setting or option that has no effect on the configured result backend, with the reason."""
     url = backend_url(conf)
     # A class of the application's own may read any option.
     if not has_aliased_backend(conf):

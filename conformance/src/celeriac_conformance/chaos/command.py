@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, get_args
 import click
 
 from celeriac._core.model.stores.urls import parse_url
+from celeriac._core.rules.wording import counted
 from celeriac._settings.addresses import broker_url
 from celeriac.cli.command import DeferredRun
 from celeriac.cli.extensions import StandaloneCommand
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, notice
-from celeriac.cli.output.text import counted
 from celeriac.cli.params import DurationType
 from celeriac_conformance.chaos.runner import (
     SUPPORTED_NAMES,

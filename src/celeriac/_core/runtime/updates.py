@@ -21,12 +21,15 @@ def update_key(
 
     `change` gets the stored value, and returns None to leave it. It is called again if another process writes first.
     """
-    for _ in attempts(key):
+    remaining = attempts(key)
+    while True:
+        next(remaining)
         (old,) = store.get_many([key])
         write = change(old)
-        if write is None or store.compare_and_set(key, old, *write):
-            break
-    return old, (old if write is None else write[0])
+        if write is None:
+            return old, old
+        if store.compare_and_set(key, old, *write):
+            return old, write[0]
 
 
 def attempts(key: str, error: type[BackendUnavailable] = BackendUnavailable) -> Iterator[int]:
