@@ -56,9 +56,10 @@ from celeriac.operations.monitoring.activity import ActivityOperations, Activity
 from celeriac.operations.monitoring.health import HealthOperations, HealthWarning
 from celeriac.operations.monitoring.stats import Outlier, RunStats, StatsOperations, StatsPoint, TaskStats
 from celeriac.operations.monitoring.workers import ActiveTask, PoolSlots, WorkerOperations, WorkerProcess, WorkerStatus
-from celeriac.operations.tasks.details import ResultText, TaskAttempt, TaskDetails, TaskOperations
+from celeriac.operations.tasks.details import TaskAttempt, TaskDetails, TaskOperations
 from celeriac.operations.tasks.durable import DurableOperations
 from celeriac.operations.tasks.listing import ListedTask, TaskCount, TaskFilter, TaskList, TaskPage, ValueCounts
+from celeriac.operations.tasks.result_text import ResultText
 from celeriac.operations.tasks.results import GroupCounts, ResultOperations, TaskStatus
 from celeriac.operations.tasks.running import CurrentRun
 from celeriac.operations.timeline.model import Failure, Mark, Timeline, TimelineRow, Undos

@@ -10,7 +10,7 @@ from msgspec import Struct
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, query
-from celeriac.operations.tasks.details import TEXT_CHARS_MAX
+from celeriac.operations.tasks.result_text import TEXT_CHARS_MAX
 from celeriac.result import StreamEvent
 
 _EVENTS_MAX = 10_000

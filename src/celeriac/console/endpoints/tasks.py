@@ -19,7 +19,7 @@ from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
 from celeriac.console.typed import parse_json
 from celeriac.operations import NotFound, TaskAttempt, TaskDetails, TaskStack
-from celeriac.operations.tasks.details import TEXT_CHARS_MAX
+from celeriac.operations.tasks.result_text import TEXT_CHARS_MAX
 from celeriac.operations.timeline.frames import application_frames
 from celeriac.operations.timeline.reading import MEMBERS_DEFAULT
 

@@ -1,7 +1,8 @@
 """Single tasks, wherever they are, and the list of the tasks in every state.
 
-`details.py` finds all that is known about one id, and revokes it. It reads the stored state through `results.py`, and
-asks the worker of a running task through `running.py`. `revoked_states.py` decides when a revoked call gets its state.
+`details.py` finds all that is known about one id. It reads the stored state through `results.py` and `result_text.py`,
+and asks the worker of a running task through `running.py`. `revoking_by_id.py` revokes, and `revoked_states.py`
+decides when a revoked call gets its state. `event_checks.py` compares an event with a durable task's wait, and
 `durable.py` retries a failed durable task from a step.
 
 The tasks of one tenant are spread over the queues, the workers, the journals, the failures and the history.

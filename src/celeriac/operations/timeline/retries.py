@@ -18,7 +18,8 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.messages import describe_message, head_of
 from celeriac.operations.state_words import MESSAGE_STATES, RUNNING
 from celeriac.operations.task_state import Evidence, begun_journals, read_evidence
-from celeriac.operations.tasks.details import TaskDetails, TaskOperations, result_text
+from celeriac.operations.tasks.details import TaskDetails, TaskOperations
+from celeriac.operations.tasks.result_text import result_text
 from celeriac.operations.timeline.frames import application_frames
 from celeriac.operations.timeline.members import MemberTask
 from celeriac.operations.timeline.model import Failure

@@ -15,7 +15,7 @@ from celeriac._features.durable.rules.entries import sent_calls
 from celeriac._features.durable.rules.records import Journal, SentCall
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed.obstacles import find_obstacle
-from celeriac.operations.tasks.details import result_text
+from celeriac.operations.tasks.result_text import result_text
 from celeriac.operations.undos import name_done_undos, name_undos, owing_journals_of, why_not_revoked
 from celeriac.operations.workflows.calls import awaited_call, find_retried_member, unfinished_members
 from celeriac.operations.workflows.matching import WorkflowQuery

@@ -1,0 +1,52 @@
+"""Comparing an event that a person sends with the wait that its durable task is in."""
+
+from __future__ import annotations
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import (
+    CeleriacError,
+    InvalidArgument,
+)
+from celeriac._core.rules.options import did_you_mean
+from celeriac._features.durable.journals.events import Misfit, misfit_of, new_event
+from celeriac._features.durable.journals.store import find_stored
+from celeriac._features.durable.journals.views import find_journal
+
+
+def check_typed_event(app: AppLike, task_id: str, name: str, value: object) -> None:
+    """Raise `InvalidArgument` for a mistyped name, or for a boolean that stands for a number."""
+    journal = find_journal(app, task_id)
+    if journal is None or journal.wait is None:
+        return
+
+    if name not in journal.wait.events and (hint := did_you_mean(name, journal.wait.events)):
+        raise InvalidArgument("name", f"the task does not wait for an event named {name!r}{hint}")
+
+    # `notify` reports the other misfits, with advice of its own.
+    misfit = _misfit(app, task_id, name, value, is_typed=True)
+    if misfit is not None and _misfit(app, task_id, name, value) is None:
+        raise InvalidArgument("value", f"the task waits for {name!r} as {misfit.expected.text}: {misfit.reason}")
+
+
+def event_warning(app: AppLike, task_id: str, name: str, value: object) -> str:
+    """Return why an event would not end the wait that its task is in, or else an empty text."""
+    if (misfit := _misfit(app, task_id, name, value)) is not None:
+        outcome = "The task passes over it, unless a deploy has changed that type."
+        return f"It does not fit {misfit.expected.text}: {misfit.reason}. {outcome}"
+
+    journal = find_journal(app, task_id)
+    wait = None if journal is None else journal.wait
+    if wait is not None and wait.events and name not in wait.events:
+        ending = did_you_mean(name, wait.events) or "."
+        return f"The task keeps it for later. It now waits for {' or '.join(map(repr, wait.events))}{ending}"
+    if wait is not None and wait.kind == "sleep":
+        return f"The task keeps it for later. An event does not end its sleep {wait.name!r}."
+    return ""
+
+
+def _misfit(app: AppLike, task_id: str, name: str, value: object, *, is_typed: bool = False) -> Misfit | None:
+    try:
+        stored = find_stored(app, task_id)
+        return misfit_of(stored, new_event(stored, name, value, None), is_typed=is_typed)
+    except (CeleriacError, ValueError):  # sending the event reports an unreadable journal, name or value
+        return None
