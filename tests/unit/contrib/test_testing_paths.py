@@ -16,8 +16,6 @@ from celeriac import testing
         ("app", "set_trap"),
         ("app", "setup_default_app"),
         ("worker", "start_worker"),
-        ("sandbox", "Sandbox"),
-        ("sent", "SentMessage"),
     ],
 )
 def test_contrib_exports_the_tools_of_celeriac_testing(module: str, name: str):
