@@ -27,6 +27,7 @@ from celeriac._core.model.workflows.canvas import Leaf
 from celeriac._core.monitoring.history.steps import Successors, successors_of
 from celeriac._core.monitoring.search import Match, Search
 from celeriac._core.monitoring.shown_calls import ShownCall
+from celeriac._core.rules.wording import listed
 from celeriac._core.wire.protocol2 import decode_request
 from celeriac._core.wire.saferepr import saferepr
 from celeriac._features.durable.journals.messages import is_durable
@@ -170,9 +171,8 @@ def describe_others(words: Search, calls: Mapping[str, ShownCall]) -> str:
     if not others:
         return ""
 
-    named = ", ".join(_title_of(words, call) for call in others[:_NAMED_MAX])
-    rest = f" and {len(others) - _NAMED_MAX:,} more" if len(others) > _NAMED_MAX else ""
-    return f"{STOPS_OTHERS}: {named}{rest}"
+    titles = [_title_of(words, call) for call in others[:_NAMED_MAX]]
+    return f"{STOPS_OTHERS}: {listed(titles, total=len(others))}"
 
 
 def _is_of_others(words: Search, call: ShownCall) -> bool:

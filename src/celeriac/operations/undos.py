@@ -13,6 +13,7 @@ from contextlib import suppress
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.states import IGNORED
+from celeriac._core.rules.wording import listed
 from celeriac._features.durable.journals.store import StoredJournal, journals_of
 from celeriac._features.durable.journals.views import describe_block
 from celeriac._features.durable.rules.entries import called_task_ids
@@ -86,8 +87,7 @@ def name_done_undos(stored: StoredJournal) -> list[str]:
 
 def join_names(names: Sequence[str]) -> str:
     """Return the first of the names of some undos as one text."""
-    shown = ", ".join(names[:_NAMED_MAX])
-    return f"{shown} and {len(names) - _NAMED_MAX:,} more" if len(names) > _NAMED_MAX else shown
+    return listed(names, _NAMED_MAX)
 
 
 def why_not_revoked(journal: Journal, *, terminate: bool) -> str:

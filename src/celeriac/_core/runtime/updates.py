@@ -38,4 +38,4 @@ def attempts(key: str, error: type[BackendUnavailable] = BackendUnavailable) -> 
     It serves the callers that cannot use `update_key`, such as those that have read the key before.
     """
     yield from range(_ATTEMPTS_MAX)
-    raise error(f"other processes keep changing the key {key!r:.200} of the state store; try again")
+    raise error(f"other processes keep changing the key {key!r:.200} in the store; try again")

@@ -17,6 +17,7 @@ from celeriac._core.model.message import Record
 from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.model.stores.essential import is_essential
 from celeriac._core.runtime.batches import batched
+from celeriac._core.runtime.updates import attempts
 from celeriac._core.wire.records import SAVED_GROUP
 from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.adapters.base.errors import StoreUnavailable
@@ -30,8 +31,6 @@ _WHEN_FULL_BYTES_MAX = 256 * 1024
 """A larger value is a blob, which has a fallback and which a script would copy twice."""
 KEYS_PER_COMMAND = 1000
 """The maximum number of keys per command, because a command blocks the server."""
-_SWAPS_MAX = 100
-"""The maximum number of compare-and-swap attempts for one record."""
 _MS_MAX = 10**14
 """The longest lifetime, about three thousand years. Added to the server's clock, it must fit in 64 bits."""
 
@@ -92,7 +91,7 @@ class RecordLayout(Struct, frozen=True):
             StoreUnavailable: The connection failed, or the record kept changing.
         """
         key, value, expires_ms = self.args(record)
-        for _ in range(_SWAPS_MAX):
+        for _ in attempts(record.id, StoreUnavailable):
             old = shared.call(b"GET", key)
             if old is not None and record_of(record.id, old, self.formats).state in kept_states:
                 # The record may come from a write that the replicas have not confirmed.
@@ -101,7 +100,6 @@ class RecordLayout(Struct, frozen=True):
                 continue
             if shared.eval_write(self.script("replace_record"), [key], [old or b"", value, expires_ms]):
                 return
-        raise StoreUnavailable(f"the record of {record.id} changed {_SWAPS_MAX} times while it was written")
 
 
 @lru_cache(maxsize=64)

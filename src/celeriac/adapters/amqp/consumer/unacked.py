@@ -23,6 +23,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._core.model.message import Head, Message, Receipt
+from celeriac._core.runtime.recent import RecentDict
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent, PendingReply
 from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.consumer.prefetch import QueueLoad
@@ -471,7 +472,7 @@ class UnackedTable:
         """The number of fingerprints in `_done`."""
         self._doubtful: dict[Fingerprint, float] = {}
         """Settled messages that may be redelivered, with the monotonic time until which that is expected."""
-        self._returned: dict[tuple[str, str], int] = {}
+        self._returned = RecentDict[tuple[str, str], int](_RETURNED_MAX)
         """By task id and copy id, the attempt in which this process requeued a message without running it."""
 
     def find(self, receipt: Receipt) -> UnackedDelivery | None:
@@ -569,8 +570,6 @@ class UnackedTable:
     def note_returned(self, unacked: UnackedDelivery) -> None:
         """Remember that this process requeued the delivery without running it."""
         self._returned[(unacked.message.id, unacked.marks.copy)] = unacked.attempt
-        if len(self._returned) > _RETURNED_MAX:
-            del self._returned[next(iter(self._returned))]
 
     def returned(self, message: Message, marks: DeliveryMarks) -> int:
         """Return the attempt in which this process requeued the message, or 0.
