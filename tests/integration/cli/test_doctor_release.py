@@ -126,6 +126,20 @@ def test_doctor_reads_only_a_sample(site):
     assert "read 5 of 50 stored calls: a sample of up to 5" in report(site, "--sample 5")
 
 
+def test_the_timers_of_finished_tasks_do_not_crowd_a_call_out_of_the_sample(site):
+    worker = site.start_worker("-c", "1")
+    results = [site.send("subscribe", f"user {number}") for number in range(12)]
+    waiting = WorkflowFilter(awaits="week")
+    eventually(lambda: len(site.app.operations.workflows.list(waiting).workflows) == len(results))
+    for result in results:
+        result.notify("week")
+    eventually(lambda: all(result.successful() for result in results))
+    assert worker.stop() == 0
+
+    site.app.send_task("jobs.removed", countdown=WEEK_S)
+    assert "1 call of jobs.removed (1 delayed" in report(site, "--sample 2")
+
+
 @pytest.mark.parametrize("site", ["rabbit"], indirect=True)
 def test_on_rabbitmq_doctor_reads_waiting_calls_on_request(site):
     write(site.folder, jobs=CODE.replace("durable=True", ""))  # there is no state store
