@@ -1,6 +1,7 @@
 """``celeriac doctor`` compares stored work with the code that is about to be deployed."""
 
 import os
+import re
 import sqlite3
 from contextlib import closing
 
@@ -137,7 +138,9 @@ def test_the_timers_of_finished_tasks_do_not_crowd_a_call_out_of_the_sample(site
     assert worker.stop() == 0
 
     site.app.send_task("jobs.removed", countdown=WEEK_S)
-    assert "1 call of jobs.removed (1 delayed" in report(site, "--sample 2")
+    found = report(site, "--sample 4")
+    assert re.search(r"read (\d\d) of \1 stored calls", found)
+    assert "1 call of jobs.removed (1 delayed" in found
 
 
 @pytest.mark.parametrize("site", ["rabbit"], indirect=True)
