@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.marks.durable import TIMER_S_MAX, Caller
 from celeriac._core.model.states import IGNORED, SUCCESS
-from celeriac._features.durable.rules.records import FAILED_STATES, REVOKED_BODY, Journal, Revocation, Wait
+from celeriac._features.durable.rules.records import FAILED_STATES, NO_TIME, REVOKED_BODY, Journal, Revocation, Wait
 from celeriac._features.durable.rules.undos import with_body_end
 
 CHECKS = 1
@@ -176,7 +176,7 @@ def locked(journal: Journal, message: Applicant, token: str, now: float) -> Jour
             nesting=message.nesting,
             steps={},
             pages=(),
-            pages_at=0.0,
+            pages_at=NO_TIME,
             open_steps={},
             has_blocks=False,
             has_forgotten_steps=False,

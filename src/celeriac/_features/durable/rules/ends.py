@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from celeriac._features.durable.rules.entries import between_steps
-from celeriac._features.durable.rules.records import FAILED_STATES, Journal, Payload, RecordedFailure, Wait
+from celeriac._features.durable.rules.records import FAILED_STATES, NO_TIME, Journal, Payload, RecordedFailure, Wait
 
 
 def suspended(journal: Journal, wait: Wait) -> Journal:
@@ -37,14 +37,14 @@ def ended(journal: Journal, state: str, copy: str, now: float, result: Payload |
         end=state,
         result=result,
         queue="",
-        locked_at=0.0,
-        pages_at=0.0,
+        locked_at=NO_TIME,
+        pages_at=NO_TIME,
         open_steps={},
         events=(),
         event_ids=(),
         signals=0,
         body_end=None,
-        ended_at=0.0,
+        ended_at=NO_TIME,
         ended_by="",
     )
 

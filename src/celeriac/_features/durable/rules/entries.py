@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from celeriac._core.model.runs.streams import STREAMS_MAX
 from celeriac._features.durable.rules.entry_keys import BLOCK_PREFIX, NOTE_PREFIX, is_forgotten_block
 from celeriac._features.durable.rules.lifetimes import JOURNAL_S
-from celeriac._features.durable.rules.records import Journal, OpenStep, RecordedStep, SentCall
+from celeriac._features.durable.rules.records import NO_TIME, Journal, OpenStep, RecordedStep, SentCall
 from celeriac._features.durable.rules.undos import unsettled_members
 
 T = TypeVar("T")
@@ -92,7 +92,14 @@ def without_steps(journal: Journal, steps: Mapping[str, RecordedStep], forgotten
         journal = replace(journal, dropped_keys=(*journal.dropped_keys, *calls, *journal.open_steps))
     failure = journal.failure and replace(journal.failure, timed_out_key="", final_key="", origin_id="")
     return replace(
-        journal, steps=kept, pages=(), pages_at=0.0, open_steps={}, wait=None, failure=failure, has_forgotten_steps=True
+        journal,
+        steps=kept,
+        pages=(),
+        pages_at=NO_TIME,
+        open_steps={},
+        wait=None,
+        failure=failure,
+        has_forgotten_steps=True,
     )
 
 

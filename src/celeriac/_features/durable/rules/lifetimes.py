@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from celeriac._core.model.states import SUCCESS
-from celeriac._features.durable.rules.records import Journal
+from celeriac._features.durable.rules.records import NO_TIME, Journal
 
 JOURNAL_S = 30 * 86400.0
 """The lifetime of a journal from its last write."""
@@ -47,7 +47,7 @@ def next_page(journal: Journal) -> str:
 
 def with_page(journal: Journal, page: str, now: float) -> Journal:
     """Replace the steps in the journal with the name of the page that holds them."""
-    pages_at = (journal.pages_at or now) if journal.result is None else 0.0
+    pages_at = (journal.pages_at or now) if journal.result is None else NO_TIME
     return replace(journal, steps={}, pages=(*journal.pages, page), pages_at=pages_at)
 
 

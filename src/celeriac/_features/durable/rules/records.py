@@ -219,6 +219,10 @@ class RecordedFailure(Struct, frozen=True, omit_defaults=True):
     """What operators are shown of the error of a task with a debt. None if a review has recorded the debt."""
 
 
+NO_TIME = 0.0
+"""Clears a time of the journal. A field is left out of the stored form only if it is its default's own object."""
+
+
 class Journal(Struct, frozen=True, omit_defaults=True):
     """All that is stored about one durable task, except for its pages and the outcomes of its calls."""
 
@@ -228,7 +232,7 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     """The names of other tasks with the same id. Each has a journal of its own."""
     queue: str = ""
     started_at: float = 0.0
-    locked_at: float = 0.0
+    locked_at: float = NO_TIME
     sent: str = ""
     """`Applicant.sent` of the call that has started or last resumed the task."""
     workflow: str = ""
@@ -246,7 +250,7 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     steps: dict[str, RecordedStep] = {}
     pages: tuple[str, ...] = ()
     """The names of the immutable values that hold the earlier steps."""
-    pages_at: float = 0.0
+    pages_at: float = NO_TIME
     """When the lifetime of the oldest page began. It is 0 after a success, whose pages expire with the result."""
     open_steps: dict[str, OpenStep] = {}
     events: tuple[Event, ...] = ()
@@ -289,7 +293,7 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     """The entries that an operator has made it forget, until a run has withdrawn their output."""
     end: str = ""
     """The state in which the task has ended, or empty."""
-    ended_at: float = 0.0
+    ended_at: float = NO_TIME
     """When it has ended without a result.
 
     It is by the real clock, like `Applicant.sent_at`: that of a sandbox stands still between a call and its failure.
