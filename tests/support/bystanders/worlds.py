@@ -216,7 +216,7 @@ class World(ABC):
         found = {
             "messages and timers": counts.waiting + counts.running + counts.parked,
             "places": operations.limits.use("place").running,
-            "durable tasks": [each.id for each in workflows if each.kind == "durable" and not each.can_retry],
+            "durable tasks": [each.id for each in workflows if each.kind == "durable" and each.state != "FAILURE"],
         }
         return [f"{name}: {value}" for name, value in found.items() if value]
 
