@@ -47,6 +47,7 @@ _SEARCH_BOOSTS = {
     "start/": 2.0,
     "tasks/": 3.0,
     "durable/": 2.0,
+    "operating/": 2.0,
     "celery/features.md": 0.3,
     "reference/": 0.5,
     "": 1.0,

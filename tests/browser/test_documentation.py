@@ -133,7 +133,7 @@ def test_the_home_page_has_a_title_and_lines_that_can_be_read(browser, documenta
 
 
 def test_the_tabs_fit_a_laptop_and_open_on_their_first_pages(browser, documentation):
-    first_pages = {"Tasks": "tasks/tasks", "Stores": "stores/choosing", "Project": "repository/README"}
+    first_pages = {"Tasks": "tasks/tasks", "Stores": "stores/choosing", "Project": "repository/index"}
     with browser.new_page(viewport={"width": 1360, "height": 900}) as page:
         page.goto(f"{documentation}/index.html")
         assert page.locator(".md-tabs__list").evaluate("(tabs) => tabs.scrollWidth <= tabs.clientWidth")
