@@ -32,6 +32,8 @@ from celeriac._settings.serializers import app_serializer
 
 _SMALL_BODY_BYTES = 4096
 """A chord's body up to this size costs about as much as a member's own message, so the chord may have any width."""
+_BODY_LEVELS = 0.5
+"""What a chord's body adds to the depth. A flat chain of groups becomes chords within bodies, which a worker can follow far."""
 
 
 def _goes_to_blob_store(app: AppLike, body_bytes: int) -> bool:
@@ -51,7 +53,7 @@ def refuse_large_call(app: AppLike, message: Message) -> None:
     )
 
 
-def check_nesting(app: AppLike, expressions: Iterable[Expression], depth: int = 0) -> None:
+def check_nesting(app: AppLike, expressions: Iterable[Expression], depth: float = 0) -> None:
     """Raise EncodeError if groups, chords and callbacks are nested deeper than `task_canvas_depth_max`.
 
     `depth` is the number of levels around the expressions. A chain is no level, because it never contains a chain.
@@ -66,14 +68,18 @@ def check_nesting(app: AppLike, expressions: Iterable[Expression], depth: int = 
         if isinstance(expression, Leaf):
             inner = expression.links + expression.errlinks
         elif isinstance(expression, Chord):
-            inner = (*expression.header.members, expression.body)
+            inner = expression.header.members
+            stack.append((expression.body, depth + _BODY_LEVELS))
         else:
             inner = parts_of(expression)
 
         if inner and not isinstance(expression, Chain):
             depth += 1
-        if depth > depth_max:
-            raise EncodeError(f"{E_NESTED}. The limit is {depth_max} levels (setting task_canvas_depth_max)")
+        if int(depth) > depth_max:
+            raise EncodeError(
+                f"{E_NESTED}. The limit is {depth_max} levels (setting task_canvas_depth_max), and each group in a "
+                "chain of groups counts as half a level"
+            )
         stack += [(part, depth) for part in inner if not isinstance(part, Leaf) or part.links or part.errlinks]
 
 

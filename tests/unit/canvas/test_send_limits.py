@@ -100,13 +100,14 @@ def test_bodies_in_a_blob_store_do_not_count(app, count, peek, tmp_path):
 @pytest.mark.parametrize("kind", NESTINGS)
 def test_a_canvas_runs_at_the_default_depth_and_is_refused_past_it(app, count, peek, drain, kind):
     depth_max = app.conf.task_canvas_depth_max
+    deepest = 2 * depth_max if kind == "bodies" else depth_max
     with pytest.raises(EncodeError, match=rf"{depth_max} levels \(setting task_canvas_depth_max\)"):
-        nested(kind, count, depth_max + 1).delay()
+        nested(kind, count, deepest + 1).delay()
     assert peek(app) == []
 
-    nested(kind, count, depth_max).delay()
+    nested(kind, count, deepest).delay()
     drain(app)
-    assert len(count.runs) == 1 + depth_max * (1 if kind == "callbacks" else 2)
+    assert len(count.runs) == 1 + deepest * (1 if kind == "callbacks" else 2)
 
 
 @pytest.mark.parametrize("kind", NESTINGS)
@@ -120,6 +121,12 @@ def test_a_group_in_a_group_is_no_level(app, count, peek):
     app.conf.task_canvas_depth_max = 1
     group(group(group(count.si(), count.si()), count.si()), count.si()).delay()
     assert len(peek(app)) == 4
+
+
+def test_a_flat_chain_may_have_more_groups_than_a_canvas_may_have_levels(app, count, peek):
+    app.conf.task_canvas_depth_max = 5
+    chain(*(group(count.si(), count.si()) for _ in range(10))).delay()
+    assert len(peek(app)) == 2
 
 
 def test_no_worker_refuses_accepted_work(app, count, drain):
@@ -158,7 +165,7 @@ refuse(chord([step.si(each) for each in ids], step.si(ids)).delay, 50)
 refuse((group([step.si(each) for each in ids[:1000]]) | group([step.si(each) for each in ids[:1000]])).delay, 50)
 
 deep = step.si()
-for _ in range(101):
+for _ in range(201):
     deep = chord([step.si(), step.si()], deep)
 refuse(deep.delay, 50)
 
