@@ -74,6 +74,7 @@ def test_no_command_lets_a_key_a_queue_or_an_argument_forge_a_line(app, capsys):
         ["history", failed.id],
         ["why", failed.id],
         ["why", waiting.id],
+        ["purge", "-f"],
     ]
     capsys.readouterr()
     for command in commands:

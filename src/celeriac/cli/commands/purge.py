@@ -209,5 +209,6 @@ def _report_skipped(others: dict[str, int], options: _PurgeOptions) -> None:
     """Report non-empty queues that were skipped because the app does not configure them."""
     if others and not options.queues and not options.exclude_queues:
         click.echo(
-            f"Skipped queues that the app does not configure: {', '.join(others)}. Purge them with -Q.", err=True
+            f"Skipped queues that the app does not configure: {', '.join(map(one_line, others))}. Purge them with -Q.",
+            err=True,
         )
