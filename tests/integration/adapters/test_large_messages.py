@@ -100,6 +100,19 @@ def test_one_change_reaches_a_delayed_message_behind_large_ones(broker):
     assert [task_id for page in pages for task_id in ids_of(page.messages)] == IDS[-1:]
 
 
+def test_a_count_reads_only_some_lanes_of_large_messages_and_a_listing_reaches_all(broker):
+    for task_id in IDS:
+        broker.publish([Message(task_id, "t", "q", b"{}", LARGE, lane=task_id)])
+
+    total, lanes = broker.lanes.count_lanes("q", len(IDS))
+    assert total == len(IDS)
+    assert 10 < len(lanes) < len(IDS)
+    assert [lane.first.message.id for lane in lanes] == [lane.name for lane in lanes]
+
+    listed = broker.lanes.largest_lanes("q", len(IDS))
+    assert {lane.name: lane.first.message.id for lane in listed} == {task_id: task_id for task_id in IDS}
+
+
 @pytest.mark.parametrize("broker", ["redis"], indirect=True)
 @pytest.mark.parametrize("state", ["ready", "delayed"])
 def test_a_count_of_large_messages_on_redis_says_that_it_is_an_estimate(broker, state):

@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from celeriac._core.model.errors import BrokerRejected
 from celeriac._core.model.message import LANE_CHARS_MAX, Message
+from celeriac._core.model.ports.lanes import LaneCount
 
 HEADS_COMPARED = 32
 """How many more ordered lanes than it can take a claim compares by age, in a store that has no index of their ages."""
@@ -54,6 +55,9 @@ class Alternation:
             self._is_keyed_next = is_keyed
 
 
+_FIRSTS_BYTES_MAX = 16_000_000
+
+
 def check_lane_names(names: Iterable[str]) -> None:
     """Raise `BrokerRejected` unless lanes can have these names."""
     for name in names:
@@ -67,3 +71,15 @@ def is_retry_in_lane(settled: Message, follow_up: Message) -> bool:
     """Return whether a follow-up inherits the position of an acknowledged message in its ordered lane."""
     is_same = (settled.id, settled.queue, settled.lane) == (follow_up.id, follow_up.queue, follow_up.lane)
     return is_same and settled.ordered and follow_up.ordered and bool(settled.lane)
+
+
+def first_lanes(lanes: Iterable[LaneCount]) -> list[LaneCount]:
+    """Take lanes for `Lanes.count_lanes` until their first messages have `_FIRSTS_BYTES_MAX`. Read them lazily."""
+    taken: list[LaneCount] = []
+    total_bytes = 0
+    for lane in lanes:
+        taken.append(lane)
+        total_bytes += 0 if lane.first is None else len(lane.first.message.body)
+        if total_bytes >= _FIRSTS_BYTES_MAX:
+            break
+    return taken

@@ -33,7 +33,8 @@ from celeriac._core.wire.envelope import (
     list_level,
     with_lane_entry,
 )
-from celeriac.adapters.base.lanes import check_lane_names
+from celeriac.adapters.base.backlog import REQUEST_BYTES_MAX
+from celeriac.adapters.base.lanes import check_lane_names, first_lanes
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
@@ -131,7 +132,15 @@ class RedisLanes(Lanes):
         total, *rows = self._shared.eval(
             script("count_lanes"), [self._keys.own_prefix, self._keys.lists_of(queue)[0]], [queue, limit]
         )
-        return LaneCounts(total, [LaneCount(lane_name(name), due, _first(raw, queue)) for name, due, raw in rows])
+
+        # The first messages may be large, so they are read in requests of their own.
+        entries = [entry for _, _, entry, _ in rows if entry]
+        raws = iter_fields(self._shared, self._keys.lanes(queue).ready, entries)
+        lanes = (
+            LaneCount(lane_name(name), due, _first(next(raws) if entry else listed, queue))
+            for name, due, entry, listed in rows
+        )
+        return LaneCounts(total, first_lanes(lanes))
 
     def lane(self, queue: str, name: str) -> Lane | None:
         """Return one lane, or None if it is empty."""
@@ -161,7 +170,12 @@ class RedisLanes(Lanes):
 
     def _describe(self, queue: str, limit: int, only: str) -> list[Lane]:
         keys = [self._keys.own_prefix, self._keys.unacked, self._keys.lists_of(queue)[0]]
-        return [_lane(queue, *row) for row in self._shared.eval(script("describe_lanes"), keys, [queue, limit, only])]
+        rows, unread = self._shared.eval(script("describe_lanes"), keys, [queue, limit, only, REQUEST_BYTES_MAX])
+
+        lanes = [_lane(queue, *row) for row in rows]
+        for name in unread:
+            lanes += self._describe(queue, 1, only=name.decode())
+        return lanes
 
     def list_backlog(self, queues: Sequence[str], timeout_s: float) -> None:
         """Move the oldest messages that wait for a limit without a key to the queues' lists (``list_limited.lua``).
@@ -245,7 +259,7 @@ class RedisLanes(Lanes):
         return [(entry, raw) for entry, raw in zip(entries, raws, strict=True) if raw is not None]
 
 
-def _first(raw: bytes, queue: str) -> ScannedMessage | None:
+def _first(raw: bytes | None, queue: str) -> ScannedMessage | None:
     if not raw:
         return None
     envelope = decode_envelope(raw, queue)

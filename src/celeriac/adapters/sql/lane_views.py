@@ -11,15 +11,16 @@ retry before the other messages of an ordered lane, and then by id.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import sqlalchemy as sa
 
 from celeriac._core.model.message import MessageState, PeekedMessage
 from celeriac._core.model.ports.lanes import Lane, LaneCount, LaneCounts, Lanes
-from celeriac.adapters.base.backlog import spread
-from celeriac.adapters.base.lanes import check_lane_names, is_lane_name
+from celeriac._core.runtime.batches import batched_by_size
+from celeriac.adapters.base.backlog import REQUEST_BYTES_MAX, spread
+from celeriac.adapters.base.lanes import check_lane_names, first_lanes, is_lane_name
 from celeriac.adapters.sql.backlog import read_rows
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.deadlines import BULK
@@ -36,6 +37,7 @@ from celeriac.adapters.sql.schema import (
     message,
     paused_lane,
 )
+from celeriac.adapters.sql.sizes import SIZE
 from celeriac.adapters.sql.wakeups import SqlWakeups
 
 _COUNTED_MAX = 10_000
@@ -181,13 +183,21 @@ def _count_lanes(conn: sa.Connection, queue: str, limit: int) -> LaneCounts:
     if not rows:
         return LaneCounts(0, ())
 
-    firsts = {view.message.lane: view for view in read_rows(conn, [row.first for row in rows])}
-    ordered = {row.lane: row.first for row in rows if row.lane in firsts and firsts[row.lane].message.ordered}
-    # A lane that is held up has no message that could be delivered now, so it is reported without a first one.
-    for name in _held_up(conn, queue, ordered) if ordered else ():
-        del firsts[name]
+    return LaneCounts(int(rows[0].total), first_lanes(_with_firsts(conn, queue, rows[:limit])))
 
-    return LaneCounts(int(rows[0].total), [LaneCount(row.lane, row.size, firsts.get(row.lane)) for row in rows[:limit]])
+
+def _with_firsts(conn: sa.Connection, queue: str, rows: Sequence[Any]) -> Iterator[LaneCount]:
+    """Yield the lanes in the rows of `_count_lanes`. Their first messages are read in requests of bounded size."""
+    first_ids = [row.first for row in rows]
+    sizes = {each.id: each.size for each in conn.execute(sa.select(m.id, SIZE).where(m.id.in_(first_ids)))}
+
+    for some in batched_by_size(rows, len(rows), REQUEST_BYTES_MAX, lambda row: sizes.get(row.first, 0)):
+        firsts = {view.message.lane: view for view in read_rows(conn, [row.first for row in some])}
+        ordered = {row.lane: row.first for row in some if row.lane in firsts and firsts[row.lane].message.ordered}
+        # A lane that is held up has no message that could be delivered now, so it is reported without a first one.
+        for name in _held_up(conn, queue, ordered) if ordered else ():
+            del firsts[name]
+        yield from (LaneCount(row.lane, row.size, firsts.get(row.lane)) for row in some)
 
 
 def _held_up(conn: sa.Connection, queue: str, first_ids: Mapping[str, int]) -> set[str]:

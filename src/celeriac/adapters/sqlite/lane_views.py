@@ -7,12 +7,12 @@ fraction, ``rank % 1``. `celeriac.adapters.sqlite.lanes` explains how lanes are 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from math import inf
 
 from celeriac._core.model.message import MessageState, PeekedMessage
 from celeriac._core.model.ports.lanes import Lane, LaneCount, LaneCounts, Lanes
-from celeriac.adapters.base.lanes import check_lane_names
+from celeriac.adapters.base.lanes import check_lane_names, first_lanes
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
 from celeriac.adapters.sqlite.backlog import first_of_rank
 from celeriac.adapters.sqlite.driver import ClockedConnection
@@ -160,15 +160,16 @@ def _count_lanes(conn: ClockedConnection, queue: str, limit: int) -> LaneCounts:
         counts[rank % 1] += count
         first_ranks.setdefault(rank % 1, rank)
 
-    lanes: list[LaneCount] = []
-    for fraction, count in counts.most_common(max(limit, 0)):
-        rank = first_ranks[fraction]
-        first = first_of_rank(conn, queue, rank)
-        # An ordered lane has no row in `ready` while its first message is claimed, delayed or parked.
-        is_open = conn.execute(_IS_READY, {"queue": number, "rank": rank}).fetchone()[0]
-        if first is not None:
-            lanes.append(LaneCount(first.message.lane, count, first if is_open else None))
-    return LaneCounts(counts.total(), lanes)
+    def lanes() -> Iterator[LaneCount]:
+        for fraction, count in counts.most_common(max(limit, 0)):
+            rank = first_ranks[fraction]
+            first = first_of_rank(conn, queue, rank)
+            # An ordered lane has no row in `ready` while its first message is claimed, delayed or parked.
+            is_open = conn.execute(_IS_READY, {"queue": number, "rank": rank}).fetchone()[0]
+            if first is not None:
+                yield LaneCount(first.message.lane, count, first if is_open else None)
+
+    return LaneCounts(counts.total(), first_lanes(lanes()))
 
 
 def _due_by(conn: ClockedConnection, whole_rank: int) -> float:

@@ -19,9 +19,8 @@ from celeriac._core.model.message import Depth, PeekedMessage, WaitingState
 from celeriac._core.model.ports import Backlog
 from celeriac._core.model.ports.backlog import QueueMeasure
 from celeriac._core.monitoring.depths import DepthCache, reuse_until
+from celeriac._core.monitoring.samples import sample_within_bytes
 
-_PROBE_SIZE = 20
-_SAMPLE_BYTES_MAX = 4_000_000
 _INTERVAL_MIN_S = 0.5
 _WINDOW_S = 30.0
 """Rates are averages over about this time."""
@@ -35,19 +34,6 @@ class _KnownSample(NamedTuple):
     started_at: float
     until: float
     views: Sequence[PeekedMessage]
-
-
-def _sample_within_bytes(
-    backlog: Backlog, queue: str, state: WaitingState, size: int, total: int
-) -> Sequence[PeekedMessage]:
-    """Return a sample of about `size` messages, or of fewer if a first, small one shows that they are large."""
-    if size <= _PROBE_SIZE:
-        return backlog.sample(queue, state, size, total)
-
-    probe = backlog.sample(queue, state, _PROBE_SIZE, total)
-    probe_bytes = sum(len(view.message.body) for view in probe)
-    fitting = _SAMPLE_BYTES_MAX * len(probe) // probe_bytes if probe_bytes else size
-    return probe if fitting <= len(probe) else backlog.sample(queue, state, min(size, fitting), total)
 
 
 class SampleCache:
@@ -65,7 +51,7 @@ class SampleCache:
         started_at = time.monotonic()
         known = {each: found for each, found in self._samples.items() if started_at < found.until}
         if key not in known or known[key].started_at <= self._depths.forgotten_at:
-            views = _sample_within_bytes(backlog, queue, state, size, total)
+            views = sample_within_bytes(backlog, queue, state, size, total)
             known[key] = _KnownSample(started_at, reuse_until(started_at), views)
             self._samples = known
         return known[key].views

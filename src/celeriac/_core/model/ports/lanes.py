@@ -97,7 +97,10 @@ class Lanes(ABC):
 
     @abstractmethod
     def count_lanes(self, queue: str, limit: int) -> LaneCounts:
-        """Count the ready messages in lanes, and list up to `limit` lanes. It may cost as much as `BrokerAdmin.depth`."""
+        """Count the ready messages in lanes, and list up to `limit` lanes, or fewer if their first messages are large.
+
+        It may cost as much as `BrokerAdmin.depth`.
+        """
 
     @abstractmethod
     def lane(self, queue: str, name: str) -> Lane | None:

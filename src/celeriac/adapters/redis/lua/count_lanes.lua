@@ -1,7 +1,7 @@
 -- Count the ready messages in the lanes of a queue.
 -- KEYS: the prefix of Celeriac's own keys; the queue's first list. ARGV: the queue; the number of lanes to list.
--- Returns the number in all lanes, and for each of the longest its name, its number, and its first envelope if that is
--- ready or else ''.
+-- Returns the number in all lanes, and for each of the longest its name, its number, the entry of its first message if that
+-- is ready in the lane or else '', and the envelope of its first message if that is in the list or else ''.
 --@include longest_lanes
 local own = KEYS[1]
 local queue = ARGV[1]
@@ -30,8 +30,9 @@ for at = 1, math.min(#lanes, limit) do
   local lane = lanes[at]
   if lane.count > 0 then
     local entry = redis.call('ZRANGEBYLEX', index, '[' .. lane.name .. ' ', '+', 'LIMIT', 0, 1)[1]
-    local first = lane.listed or redis.call('HGET', ready, entry)
-    result[#result + 1] = {lane.name, (first or reads_locked) and lane.count or lane.count - 1, first or ''}
+    local is_in_lane = not lane.listed and redis.call('HEXISTS', ready, entry) == 1
+    local count = (lane.listed or is_in_lane or reads_locked) and lane.count or lane.count - 1
+    result[#result + 1] = {lane.name, count, is_in_lane and entry or '', lane.listed or ''}
   end
 end
 return result

@@ -3,6 +3,7 @@
 -- keeps its turn, so `collect_high` returns it to its position before the next claim.
 --@include envelopes
 local LIMITS_SEARCHED_MAX = 20
+local LISTED_BYTES_MAX = 4000000 -- each count of the queue reads the listed messages
 
 -- Return the first `most` entries of the lanes that may be listed.
 local function listable_entries(own, queue, most)
@@ -41,7 +42,13 @@ local function list_limited(own, list, queue, most)
   if #entries > 0 then
     call_or_repair('SET', own .. 'high:' .. queue, list)
   end
-  for at = #entries, 1, -1 do
+  local count = 0
+  local bytes = 0
+  while count < #entries and bytes < LISTED_BYTES_MAX do
+    count = count + 1
+    bytes = bytes + call_or_repair('HSTRLEN', own .. 'lanes-ready:' .. queue, entries[count])
+  end
+  for at = count, 1, -1 do
     local raw = call_or_repair('HGET', own .. 'lanes-ready:' .. queue, entries[at])
     if raw then
       redis.call('RPUSH', list, with_order(raw, BY_AGE))
