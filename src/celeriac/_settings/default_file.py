@@ -87,7 +87,8 @@ def check_creation(origin: AppOrigin | None, working_dir: str) -> None:
     homes = _homes(origin)
     # Of several homes, only the first that gets a file counts from then on.
     used_homes = [home for home in homes if os.path.exists(os.path.join(home, FILE_NAME))]
-    if os.path.realpath(working_dir) in homes and not used_homes:
+    # Another process may have created the file in the working directory since the check above.
+    if os.path.realpath(working_dir) in (used_homes or homes):
         return
 
     home = (used_homes or homes)[-1]
