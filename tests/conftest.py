@@ -97,7 +97,13 @@ def _isolate_module() -> Iterator[None]:
     """Leave nothing of a module's tests for those of the next, which may be any other."""
     default_app = _state.get_default_app()
     context_app = _state.get_context_app()
+    variables = set(os.environ)
     yield
+
+    # A command that runs in this process exports options such as -b, which would override the brokers of later apps.
+    for name in set(os.environ) - variables:
+        if name.startswith("CELERY_"):
+            del os.environ[name]
 
     # An app that a wider fixture still needs opens its connections again at its next use.
     for app in list(_state._apps):

@@ -45,7 +45,7 @@ def body_bytes(views):
     return sum(len(view.message.body) for view in views)
 
 
-@pytest.mark.parametrize("delay_s", [None, 0.5])
+@pytest.mark.parametrize("delay_s", [None, 2])
 def test_a_claim_stops_at_large_messages_behind_small_ones(broker, delay_s):
     publish(broker, eta_at=delay_s and time.time() + delay_s)
     claimed = []

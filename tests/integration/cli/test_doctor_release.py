@@ -227,7 +227,7 @@ def test_doctor_and_failures_show_a_mismatch_with_its_whole_remedy_on_lines_of_i
 
     site.start_worker("-c", "1")
     result.notify("week")
-    eventually(lambda: site.app.operations.failures.list().tasks)
+    eventually(lambda: site.app.operations.failures.find(result.id))
     for output in (foreseen, site.cli("failures").stdout):
         lines = [line.strip() for line in output.splitlines()]
         remedies = [line for line in lines if line.startswith("deploy the code that")]
@@ -238,8 +238,8 @@ def test_doctor_and_failures_show_a_mismatch_with_its_whole_remedy_on_lines_of_i
 def test_failures_marks_an_error_text_that_the_worker_has_shortened(site):
     write(site.folder, jobs=f"{CODE}\n    @app.task\n    def fail(size):\n        raise ValueError('x' * size)\n")
     site.start_worker("-c", "1")
-    site.send("fail", 601)
-    eventually(lambda: site.app.operations.failures.list().tasks)
+    result = site.send("fail", 601)
+    eventually(lambda: site.app.operations.failures.find(result.id))
     assert f"ValueError: {'x' * 600}...\n" in site.cli("failures").stdout
 
 

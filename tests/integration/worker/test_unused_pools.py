@@ -70,7 +70,7 @@ def test_a_crashing_coroutine_fails_without_the_default_pool(site: Site) -> None
 
 def test_with_the_compatibility_package_the_default_pool_starts_with_the_worker(site: Site) -> None:
     shim = ROOT / "shim" / "src"
-    environment = {"WITH_SHIM": "1", "PYTHONPATH": str(shim)}
+    environment = {"WITH_SHIM": "1", "CELERY_BROKER_URL": site.url, "PYTHONPATH": str(shim)}
     worker = site.start_worker("-c", "2", environment=environment, new_interpreter=True)
     assert "2 (prefork) + 100 (asyncio, started when needed)" in worker.output()
     eventually(lambda: len(worker.children) == 2)

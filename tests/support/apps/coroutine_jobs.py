@@ -9,7 +9,7 @@ from celeriac import Celeriac, durable
 from celeriac.signals import worker_process_init
 
 if os.environ.get("WITH_SHIM"):
-    import celery  # noqa: F401
+    from celery import Celery as Celeriac
 
 app = Celeriac("coroutine_jobs")
 initialized = []
