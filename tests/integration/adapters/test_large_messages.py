@@ -20,6 +20,7 @@ LARGE = os.urandom(150_000).hex().encode()
 IDS = [f"m{number:03}" for number in range(80)]
 SMALL_COUNT = 40
 READ_MAX = REQUEST_BYTES_MAX + len(LARGE)
+LIMIT_LANE = "limit::t:e8d36afbc00cd8fb34c377f0da60b01f"
 
 
 @pytest.fixture(params=["sqlite", "redis", "postgres"])
@@ -120,3 +121,17 @@ def test_a_count_of_large_messages_on_redis_says_that_it_is_an_estimate(broker, 
     (depth,) = broker.admin.depth(["q"])
     assert depth.is_estimate
     assert getattr(depth, state) == depth.ready + depth.delayed == len(IDS)
+
+
+@pytest.mark.parametrize("broker", ["redis"], indirect=True)
+def test_redis_lists_only_some_large_calls_that_wait_for_a_limit_and_keeps_all_in_order(broker):
+    for task_id in IDS:
+        broker.publish([Message(task_id, "t", "q", b"{}", LARGE, lane=LIMIT_LANE)])
+    claimed = list(broker.take(["q"], 1, 0))
+
+    broker.lanes.list_backlog(["q"], 10)
+    listed = broker.lanes.listed("q", len(IDS))
+    assert 1 < len(listed) < len(IDS) / 4
+
+    eventually(lambda: claimed.extend(broker.take(["q"], 500, 0.1)) or len(claimed) >= len(IDS))
+    assert ids_of(claimed) == IDS
