@@ -14,7 +14,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from math import inf
-from typing import TypeGuard
 
 from celeriac._client.producer import MessageProducer
 from celeriac._client.protocols import AppLike
@@ -30,7 +29,7 @@ _PAUSE_FACTOR = 10
 """After a lookup has failed, none is made for this many times as long as it took."""
 
 
-def is_chosen(app: AppLike, task: str, task_id: object) -> TypeGuard[str]:
+def is_chosen(app: AppLike, task: str, task_id: object) -> bool:
     """Return whether the option ``task_id`` of a call is to be checked. A program for Celery gets no checks."""
     if not task_id or not isinstance(task_id, str) or app._celeriac.follows_celery:
         return False

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-_FLAGS = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(("0", "false", "no", "off", ""), False)
+_TRUE = ("1", "true", "yes", "on")
+_FALSE = ("0", "false", "no", "off", "")
 
 
 def flag_of(text: str) -> bool:
     """Return what a text such as ``yes`` or ``False`` means. An empty one is false. Raises ValueError for any other."""
-    if text.lower() not in _FLAGS:
+    if text.lower() not in _TRUE + _FALSE:
         raise ValueError(f"{text!r} is neither true nor false")
-    return _FLAGS[text.lower()]
+    return text.lower() in _TRUE

@@ -118,7 +118,7 @@ def _fields_of(value: Any) -> dict[Any, object] | None:
     elif hasattr(kind, "__attrs_attrs__"):
         names = [field.name for field in kind.__attrs_attrs__]
     elif issubclass(kind, tuple) and hasattr(kind, "_fields"):
-        names = kind._fields
+        names = kind._fields  # pyright: ignore[reportAttributeAccessIssue] - checked above
     else:
         return None
     return {name: getattr(value, name, None) for name in names if not name.startswith("_")}
