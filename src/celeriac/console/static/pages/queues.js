@@ -38,7 +38,7 @@ function actions(page, { queue, paused, ready, blocked, delayed, timers }) {
 }
 
 const unknown = (title) => h("span.faint", { title }, "unknown");
-const NO_RATE = "Rates come from samples of the queue, which miss the tasks that pass through while it is nearly empty.";
+const NO_RATE = "A rate needs two samples of the queue, so it is unknown at first. Samples also miss the tasks that pass through while the queue is nearly empty.";
 const rate = (value) => (value === null ? unknown(NO_RATE) : `${number(value)}/s`);
 
 const countLink = (depth, field) => h("a", { href: url("tasks", { tab: COUNTS[field][1], queue: depth.queue }) }, depthCount(depth, field));
