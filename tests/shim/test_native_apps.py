@@ -9,6 +9,8 @@ import pytest
 from shim.conftest import PYTHON
 from support.processes import run_python
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import json
 {before}
