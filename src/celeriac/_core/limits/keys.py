@@ -16,6 +16,7 @@ from datetime import date, datetime, timezone
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from json.encoder import encode_basestring_ascii
 from types import FunctionType
 from typing import Any
 
@@ -26,6 +27,8 @@ from celeriac._core.model.calls.policy import KeyArgument
 
 _DIGEST_CHARS = 32
 _PICKLE_PROTOCOL = 4
+_INT_BITS_MAX = 64
+"""`str` refuses an integer with very many digits."""
 _EXPONENT_MAX = 1000
 """A number is written out in full, so its exponent must be bounded. That of every float is smaller."""
 
@@ -138,15 +141,17 @@ def digest_of(value: object, secret: bytes = b"") -> str:
 
 
 def _digest(text: str, secret: bytes) -> str:
-    from hashlib import blake2b, sha256  # few programs need them
+    import hashlib  # few programs need it
 
     data = text.encode("utf-8", "surrogatepass")
-    hashed = blake2b(data, key=secret) if secret else sha256(data)
+    hashed = hashlib.blake2b(data, key=secret) if secret else hashlib.sha256(data)
     return hashed.hexdigest()[:_DIGEST_CHARS]
 
 
 def _as_text(value: Any) -> object:
     """Return a value in the form that every serializer and language preserves, or unchanged if it has none."""
+    if type(value) is int and value.bit_length() <= _INT_BITS_MAX:  # the usual number needs no Decimal
+        return str(value)
     if isinstance(value, Enum):
         return _as_text(value.value)
     if value is None or isinstance(value, str):
@@ -178,7 +183,9 @@ def _canonical(value: Any, *, with_unset: bool = False) -> str:
 
     With `with_unset`, the text also says which fields of a pydantic model were left at their defaults.
     """
-    if value is None or isinstance(value, (str, int, float)):
+    if isinstance(value, str):
+        return encode_basestring_ascii(value)  # what `json.dumps` returns, without its overhead
+    if value is None or isinstance(value, (int, float)):
         return json.dumps(value)
     if isinstance(value, bytes):
         return f"b'{value.hex()}'"

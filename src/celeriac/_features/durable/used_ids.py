@@ -71,6 +71,8 @@ def _arguments_by_name(task: TaskLike, args: Sequence[Any], kwargs: Mapping[str,
         parameter = bound.signature.parameters[name]
         if parameter.kind is parameter.VAR_POSITIONAL:  # unlike the items of a list, these count in their order
             arguments[name] = _comparable(dict(enumerate(value)))
+        elif parameter.default is parameter.empty:
+            arguments[name] = _comparable(value)
         elif _differs(given := _comparable(value), _comparable(parameter.default)):
             arguments[name] = given
     return arguments

@@ -8,6 +8,7 @@ from uuid import uuid4
 import pytest
 
 from celeriac import durable
+from celeriac._features.durable.used_ids import digest_of_arguments
 from celeriac.exceptions import OutcomeExpired, TaskIdConflict, TaskRevokedError
 
 SENDERS = {
@@ -201,3 +202,11 @@ def test_a_stored_undo_runs_although_a_new_one_like_it_would_be_refused(app, san
     result.revoke()
     sandbox.drain()
     assert (result.state, did) == ("REVOKED", ["charge", "refund"])
+
+
+def test_the_digest_of_arguments_stays_the_one_that_journals_have_stored(app):
+    @app.task(durable=True, name="pay")
+    def pay(x): ...
+
+    items = [{"sku": "é", "count": 2, "price": "10.50"}, None, True]
+    assert digest_of_arguments(pay, "order-7", (items,), {}) == "12ae.eb636e8ee4b0"
