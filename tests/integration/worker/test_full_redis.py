@@ -34,8 +34,8 @@ def send_backlog(jobs):
     succeeding += [chord([jobs.note.s("member") for _ in range(3)], jobs.total.s()).delay(), jobs.replaced.delay()]
     notes += [*["member"] * 3, "chord of 3", *["replacement"] * 2, "chord of 2"]
 
-    succeeding += [jobs.retried.delay(), jobs.batch.delay("item"), jobs.batch.delay("item")]
-    notes += ["retried", "item", "item"]
+    succeeding += [jobs.retried.delay(), jobs.batch.delay("item"), jobs.batch.delay("item"), jobs.tracked.delay()]
+    notes += ["retried", "item", "item", "STARTED"]
 
     for name in jobs.OPTIONS:
         first, second = (jobs.app.tasks[f"full_server_jobs.{name}"].delay(name) for _ in range(2))

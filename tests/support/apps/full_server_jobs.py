@@ -1,5 +1,6 @@
 """A task for each feature that writes to the store while it runs."""
 
+import time
 from pathlib import Path
 
 from celeriac import Celeriac, durable, emit, group
@@ -92,6 +93,14 @@ def batch(items):
     return [note(item) for item in items]
 
 
+@app.task(bind=True, track_started=True)
+def tracked(self):
+    give_up_at = time.monotonic() + 20
+    while (state := self.AsyncResult(self.request.id).state) == "PENDING" and time.monotonic() < give_up_at:
+        time.sleep(0.01)
+    note(state)
+
+
 OPTIONS = {
     "exclusive": {"max_concurrency": 1},
     "keyed": {"max_concurrency": 1, "limit_by": "text"},
@@ -100,7 +109,6 @@ OPTIONS = {
     "ordered": {"ordered_by": "text"},
     "unique": {"unique_for": 600, "unique_until": "finished"},
     "debounced": {"debounce": 0.1},
-    "tracked": {"track_started": True},
     "once": {"acks_late": False},
 }
 for name, options in OPTIONS.items():

@@ -15,6 +15,7 @@ from celeriac._core.model.ports.adapter import Shortage
 from celeriac._core.model.ports.transfer import BackendTransfer
 from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.model.states import READY_STATES, REVOKED, SUCCESS
+from celeriac._core.model.stores.essential import is_essential
 from celeriac._core.model.stores.facts import BackendFacts
 from celeriac._core.runtime.batches import batched
 from celeriac._core.wire.records import SAVED_GROUP
@@ -109,7 +110,8 @@ class RedisBackend(StateBackend):
                 args += (value, expires_ms)
 
             # Deleting tasks must work on a full server. So must a task's progress, whose place its outcome takes.
-            is_progress_of_task = get_current_run() is not None and all(map(_is_progress, some))
+            is_of_running_task = get_current_run() is not None or is_essential()  # the node writes STARTED
+            is_progress_of_task = is_of_running_task and all(map(_is_progress, some))
             if is_progress_of_task or all(record.state == REVOKED for record in some):
                 # A server at ``maxmemory`` lets a script write if its first write is a deletion. Given a prefix as a
                 # further argument, the script therefore begins by deleting the key PREFIX + "nothing". Because of the

@@ -18,7 +18,7 @@ is_essential: Callable[[], bool] = _is_essential.get
 
 @contextmanager
 def essential_writes() -> Generator[None]:
-    """Within the block, a Redis at ``maxmemory`` accepts messages, values and sorted keys."""
+    """Within the block, a Redis at ``maxmemory`` accepts messages, values, sorted keys and intermediate states."""
     token = _is_essential.set(True)
     try:
         yield
