@@ -276,6 +276,7 @@ def await_idle(store, nodes):
 def lane_fleet(store, monkeypatch, request):
     """Six nodes that make no polls and no sweeps, and have had a wakeup for a lane."""
     monkeypatch.setattr("celeriac.adapters.redis.consumer._LANE_BACKOFF_S", 0)
+    monkeypatch.setattr("celeriac.adapters.redis.consumer._POLL_S", 600)  # this poll goes by the system's clock
     monkeypatch.setattr("celeriac.adapters.redis.sweep._SWEEP_IN_TAKE_EACH_S", 600)
     nodes = [store.node(request.param, ManualClock()) for _ in range(6)]
     eventually(lambda: store.sender._shared.call("PUBSUB", "NUMSUB", "celeriac:1:wakeup:q4")[1] == len(nodes))
