@@ -74,7 +74,8 @@ def test_the_adapter_works_with_sqlalchemy_2_0_and_psycopg2(older, tmp_path, fil
     for pattern in ("[sS][qQ][lL][aA]lchemy*", "psycopg2*"):
         for package in older.glob(f"lib/*/site-packages/{pattern}"):
             (tmp_path / package.name).symlink_to(package)
-    env = {**os.environ, "PYTHONPATH": str(tmp_path)}
+    # A quick run's sample of the file might have none of the selected tests.
+    env = {**os.environ, "PYTHONPATH": str(tmp_path), "CELERIAC_PROOF_QUICK": "0"}
     check = "import psycopg2, sqlalchemy; assert sqlalchemy.__version__.startswith('2.0.')"
     subprocess.run([sys.executable, "-c", check], env=env, check=True)
     pytest_there = [sys.executable, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", "-m", ""]

@@ -265,9 +265,9 @@ def test_the_neighbours_of_a_task_that_ignores_its_time_limit_are_logged(
         neighbour = site.send_held()
         site.send_noted("stubborn")
         assert result_of(neighbour) == 2
-        assert site.warnings(neighbour.id) == [
-            "Task hold[ID] is starting again (attempt 2): its process was killed to stop another task"
-        ]
+        killed, repeated = site.warnings(neighbour.id)  # the first has the stack of the task that was stopped
+        assert killed.startswith("Task hold[ID] lost its process (SIGKILL); requeued without counting an attempt.")
+        assert repeated == "Task hold[ID] is starting again (attempt 2): its process was killed to stop another task"
 
 
 # RabbitMQ: a kill just before an acknowledgement reaches the server.
