@@ -38,6 +38,8 @@ _PROGRAMS = os.environ.get("CELERIAC_TEST_RABBITMQ_PATH") or "/usr/lib/rabbitmq/
 
 The default is where Debian and Ubuntu keep the real programs. Their wrappers on PATH switch to another user.
 """
+_SETTINGS = os.environ.get("CELERIAC_TEST_RABBITMQ_CONF", "")
+"""Further lines of rabbitmq.conf for every server that the tests start, such as ``consumer_max_per_channel = 10``."""
 
 
 class RabbitError(RuntimeError):
@@ -338,8 +340,9 @@ class RabbitServer(Process, Rabbit):
                 "ssl_options.fail_if_no_peer_cert": "true" if client_certs else "false",
             }
         lines |= dict(options or {})
+        settings = "".join(f"{name} = {value}\n" for name, value in lines.items())
         folder.mkdir(parents=True, exist_ok=True)
-        (folder / "rabbitmq.conf").write_text("".join(f"{name} = {value}\n" for name, value in lines.items()))
+        (folder / "rabbitmq.conf").write_text(f"{settings}{_SETTINGS}\n")
         (folder / "advanced.config").write_text(advanced or "[].\n")
         (folder / "plugins").write_text(f"[{','.join(['rabbitmq_management', *plugins])}].\n")
         self._epmd_port = free_port()

@@ -18,6 +18,8 @@ DELIVER = struct.pack(">HH", 60, 60)
 CANCEL = struct.pack(">HH", 60, 30)
 ACK = struct.pack(">HH", 60, 80)
 _CONSUME = struct.pack(">HH", 60, 20)
+_TUNE = struct.pack(">HH", 10, 30)
+_OPEN_CHANNEL = struct.pack(">HH", 20, 10)
 _DECLARE = struct.pack(">HH", 50, 10)
 _DECLARE_OK = struct.pack(">HH", 50, 11)
 _NEED_A_MAJORITY = (ACK, DELIVER)
@@ -40,6 +42,10 @@ class NodeRelay:
         """How much longer the declaration of each queue takes."""
         self.counts: Counter[bytes] = Counter()
         """How often each method was sent, in either direction, by its class and method ids. Probes for alarms are left out."""
+        self.channels_max = 0
+        """The ``channel_max`` that new connections are offered, or 0 for the server's own."""
+        self.most_consumers = 0
+        """The most consumers that a channel has had at once."""
         self.accepted = 0
         self._server_port = server_port
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -82,8 +88,16 @@ class NodeRelay:
 
     def _requests(self, client: socket.socket, server: socket.socket) -> None:
         stopped: set[int] = set()
+        consumers: Counter[int] = Counter()
+
+        def count_consumers(channel: int, method: bytes) -> None:
+            if method.startswith(_OPEN_CHANNEL):
+                consumers[channel] = 0
+            consumers[channel] += method.startswith(_CONSUME) - method.startswith(CANCEL)
+            self.most_consumers = max(self.most_consumers, consumers[channel])
 
         def passes(channel: int, method: bytes) -> bool:
+            count_consumers(channel, method)
             if _PROBE_KEY not in method:
                 self.counts[method[:4]] += 1
             if self.is_electing and method.startswith((PUBLISH, _CONSUME, _DECLARE)):
@@ -102,7 +116,12 @@ class NodeRelay:
                 time.sleep(self.declaration_s)
             return not (self.is_in_minority and method.startswith(_NEED_A_MAJORITY))
 
-        _forward(server, client, passes)
+        def offer_channels(method: bytes) -> bytes:
+            if self.channels_max and method.startswith(_TUNE):
+                return _TUNE + struct.pack(">H", self.channels_max) + method[6:]
+            return method
+
+        _forward(server, client, passes, rewrite=offer_channels)
         _shut_down(client)
 
 
@@ -118,9 +137,13 @@ def _close(sockets: list[socket.socket]) -> None:
 
 
 def _forward(
-    source: socket.socket, sink: socket.socket, passes: Callable[[int, bytes], bool], preamble_bytes: int = 0
+    source: socket.socket,
+    sink: socket.socket,
+    passes: Callable[[int, bytes], bool],
+    preamble_bytes: int = 0,
+    rewrite: Callable[[bytes], bytes] = bytes,
 ) -> None:
-    """Copy frames. Content frames are dropped if their method frame was."""
+    """Copy frames. Content frames are dropped if their method frame was. `rewrite` must keep a method's length."""
     withheld: dict[int, bool] = {}
     with suppress(OSError, ValueError), source.makefile("rb") as frames:
         sink.sendall(frames.read(preamble_bytes))
@@ -129,5 +152,6 @@ def _forward(
             rest = frames.read(size + 1)
             if kind == _METHOD:
                 withheld[channel] = not passes(channel, rest)
+                rest = rewrite(rest)
             if not withheld.get(channel):
                 sink.sendall(head + rest)
