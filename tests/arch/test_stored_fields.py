@@ -31,7 +31,7 @@ NOT_STORED = re.compile(r"\.(ipc|system|console|cli|contrib|testing|web|extra|la
 DECODED_GENERICALLY = {
     "celeriac._core.limits.table": ("BucketRecord", "Changes", "Override", "_StepLimit"),
     "celeriac.adapters.base.identity": ("BrokerRecord",),
-    "celeriac.adapters.base.left_behind": ("_Lasting",),
+    "celeriac.adapters.base.lasting": ("Lasting",),
     "celeriac.adapters.extra.kafka.progress": ("Span",),
     "celeriac.beat.store": ("EntryOrigin", "RunRecord", "StoredEntry"),
     "celeriac._features.equal_calls.gate": ("KeyHistory", "Successor", "_LeaderRecord"),

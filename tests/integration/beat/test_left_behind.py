@@ -151,6 +151,70 @@ def test_a_result_backend_can_be_added_once_the_broker_has_no_state_left(shop):
     assert not shop.is_refused(shop.url("new"))
 
 
+def pause_declared(app):
+    app.conf.beat_schedule = {"nightly": {"task": "invoice", "schedule": 60}}
+    app.schedules.pause("nightly")
+
+
+ENDINGS = {
+    "schedule": (WRITES["schedule"], lambda app: app.schedules.remove("invoices")),
+    "task": (WRITES["pause"], lambda app: app.operations.queues.resume_task("invoice")),
+    "declared": (pause_declared, lambda app: app.schedules.resume("nightly")),
+}
+
+
+@pytest.mark.parametrize("state", ENDINGS)
+@pytest.mark.parametrize("settings", [{}, {"state_namespace": "north"}, {"beat_namespace": "all"}], ids=str)
+@pytest.mark.parametrize("old", ["broker", "old"])
+def test_a_new_result_backend_is_refused_only_while_state_is_in_force(shop, state, settings, old):
+    begin, end = ENDINGS[state]
+    app = shop.app(shop.url(old), **settings)
+    for new in ("second", "third"):
+        begin(app)
+        assert shop.is_refused(shop.url(new), **settings)
+        end(app)
+        assert not shop.is_refused(shop.url(new), **settings)
+
+
+def test_a_resumed_pause_does_not_release_a_stored_schedule(shop):
+    app = shop.app(shop.url("old"))
+    WRITES["schedule"](app)
+    for step in ENDINGS["task"]:
+        step(app)
+    assert not shop.is_refused(shop.url("old"))
+    assert shop.is_refused(shop.url("new"))
+
+
+def test_a_worker_removes_the_markers_that_the_end_of_a_pause_has_left(shop):
+    old = shop.url("old")
+    WRITES["pause"](shop.app(old))
+    shop.app(old, "console").operations.queues.resume_task("invoice")
+    assert shop.is_refused(shop.url("new"))
+    assert not shop.is_refused(old)
+    assert not shop.is_refused(shop.url("new"))
+
+
+def test_a_namespace_whose_first_keys_were_not_listed_keeps_its_markers(shop):
+    app = shop.app(shop.url("old"), state_namespace="north")
+    WRITES["schedule"](app)
+    keys = app._celeriac.state_store.open("the test").unscoped()
+    keys.delete_many(list(keys.scan("scope:lasting:")))
+    for step in ENDINGS["task"]:
+        step(app)
+    assert shop.is_refused(shop.url("new"), state_namespace="north")
+
+
+def test_on_rabbitmq_a_resumed_queue_is_no_reason_to_refuse(shop, rabbit_url):
+    shop.broker = rabbit_url
+    queues = shop.app(shop.url("old")).operations.queues
+    for new in ("second", "third"):
+        queues.pause("mail")
+        assert shop.is_refused(shop.url(new))
+        queues.resume("mail")
+        assert not shop.is_refused(shop.url(new))
+        assert not shop.is_refused("rpc://")
+
+
 def test_a_store_that_was_moved_and_then_emptied_stops_no_restart(shop):
     old, new = shop.url("old"), shop.url("new")
     app = shop.app(old)

@@ -49,6 +49,11 @@ class AmqpMarkers(Markers):
             request = methods.exchange_declare(channel.number, marker_exchange(token), "fanout")
             channel.call(request, spec.Exchange.DeclareOk)
 
+    def remove(self, token: str) -> None:
+        """Delete the exchange."""
+        with self._channel() as channel:
+            channel.call(methods.exchange_delete(channel.number, marker_exchange(token)), spec.Exchange.DeleteOk)
+
     @contextmanager
     def _channel(self) -> Iterator[AmqpChannel]:
         try:

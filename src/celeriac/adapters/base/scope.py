@@ -19,7 +19,8 @@ from celeriac._core.model.ports.stores import Swap
 from celeriac._core.model.stores.state_keys import KEY_FAMILIES, SharedBy, lasting_prefixes
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.identity import BrokerIdentity, short_digest
-from celeriac.adapters.base.left_behind import LeftBehind, note_lasting
+from celeriac.adapters.base.lasting import LastingState
+from celeriac.adapters.base.left_behind import LeftBehind
 
 _SCOPED_PREFIXES = tuple(prefix for prefix, owner in KEY_FAMILIES.items() if owner is SharedBy.BROKER)
 
@@ -84,6 +85,7 @@ class ScopedKv(AtomicKvStore):
         self._kv = kv
         self._identity = identity
         self._lasting_prefixes = lasting_prefixes(schedule_prefix)
+        self._lasting = LastingState(identity, schedule_prefix)
         self._left_behind = LeftBehind(identity, schedule_prefix, is_store_named=is_store_named)
 
     def _keys(self, keys: Sequence[str]) -> Sequence[str]:
@@ -150,11 +152,16 @@ class ScopedKv(AtomicKvStore):
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
         """See `AtomicKvStore.compare_and_set`."""
         stored_key = self._key(key)
+        if not key.startswith(self._lasting_prefixes):
+            return self._kv.compare_and_set(stored_key, old, new, ttl_s)
+
         # Nobody writes a lasting key, such as a stored periodic task, a second time. It is noted, so that an app that
         # changes its broker or state store can be warned that the key was left behind.
-        if new is not None and key.startswith(self._lasting_prefixes):
-            note_lasting(self._identity, stored_key)
-        return self._kv.compare_and_set(stored_key, old, new, ttl_s)
+        self._lasting.before_write(stored_key, old, new)
+        is_stored = self._kv.compare_and_set(stored_key, old, new, ttl_s)
+        if is_stored:
+            self._lasting.after_write(stored_key, old, new)
+        return is_stored
 
     def swap_many(self, swaps: Sequence[Swap]) -> Sequence[bool]:
         """See `AtomicKvStore.swap_many`."""

@@ -33,11 +33,12 @@ from celeriac._core.model.marks.cancel_scope import REVOKED_MAX, revocable_ids, 
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore, Broker, OptionalState, SortedStore, StateBackend
 from celeriac._core.model.ports.markers import ForeignState
+from celeriac._core.model.stores.state_keys import SHARED_SCHEDULES_PREFIX, schedule_prefix
 from celeriac._core.runtime.recent import RecentDict
 from celeriac.adapters.base.circuit_breaker import CircuitBreaker
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.identity import BrokerIdentity
-from celeriac.adapters.base.left_behind import note_lasting
+from celeriac.adapters.base.lasting import LastingState
 
 CANCEL_KEEP_S = 366 * 86400.0
 """How long a cancellation is kept. A message may be delayed that long, and the server cannot be asked about it."""
@@ -112,6 +113,8 @@ class StateStore:
             default_queue,
             app_name,
         )
+        # A broker does not know ``beat_namespace``, so the periodic tasks of any such namespace count as the app's.
+        self.lasting = LastingState(self.identity, schedule_prefix(None, default_queue), SHARED_SCHEDULES_PREFIX)
 
         self._opening = threading.Lock()
         self._is_open = False
@@ -399,12 +402,13 @@ class BrokerState(OptionalState):
 
         name = store.key("paused", queue)
         if paused:
-            note_lasting(store.identity, name)
-        with store.session() as kv:
-            if paused:
+            store.lasting.before_write(name, old=None, new=b"1")
+            with store.session() as kv:
                 kv.set(name, b"1", None)
-            else:
+        else:
+            with store.session() as kv:
                 kv.delete_many([name])
+            store.lasting.after_write(name, old=b"1", new=None)
 
         self._paused[queue] = (time.monotonic() + _PAUSE_CACHE_S, paused)
 

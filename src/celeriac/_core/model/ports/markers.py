@@ -13,8 +13,8 @@ class Markers(ABC):
     """The result of `Broker.markers`: a set of short tokens that last as long as the broker's queues. Thread-safe.
 
     Raises:
-        BrokerUnavailable: From `has` and `add`, if the broker cannot be reached.
-        BrokerRejected: From both, if the server refuses. It may also be BrokerMisconfigured, for a missing right.
+        BrokerUnavailable: From each method, if the broker cannot be reached.
+        BrokerRejected: From each, if the server refuses. It may also be BrokerMisconfigured, for a missing right.
     """
 
     scope = ""
@@ -27,6 +27,10 @@ class Markers(ABC):
     @abstractmethod
     def add(self, token: str) -> None:
         """Add a marker. Afterwards, `has` also sees all that other processes have added before. Idempotent."""
+
+    def remove(self, token: str) -> None:
+        """Remove a marker. Idempotent. By default it stays, so a changed result backend is refused more often."""
+        del token
 
 
 def marker_key(token: str) -> str:
@@ -41,13 +45,17 @@ class KeyMarkers(Markers):
         self._keys = keys
 
     def has(self, token: str) -> bool:
-        """Return whether the marker's key exists."""
+        """Return whether the marker's key has a value."""
         (value,) = self._keys.read_keys([marker_key(token)])
-        return value is not None
+        return bool(value)
 
     def add(self, token: str) -> None:
         """Write the marker's key."""
         self._keys.write_keys([StoredKey(marker_key(token), b"1", ttl_s=None)])
+
+    def remove(self, token: str) -> None:
+        """Empty the marker's key and let it expire, because a `Transfer` cannot delete one."""
+        self._keys.write_keys([StoredKey(marker_key(token), b"", ttl_s=1.0)])
 
 
 class ForeignState(NamedTuple):

@@ -157,6 +157,11 @@ def exchange_declare_passive(channel: int, name: str) -> bytes:
     return _encode(channel, spec.Exchange.Declare(exchange=_name("exchange", name), type="", passive=True))
 
 
+def exchange_delete(channel: int, name: str) -> bytes:
+    """Encode exchange.delete. A missing exchange is not an error."""
+    return _encode(channel, spec.Exchange.Delete(exchange=_name("exchange", name)))
+
+
 def exchange_bind(
     channel: int,
     destination: str,
