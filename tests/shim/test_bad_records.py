@@ -24,8 +24,9 @@ from support.workers import Worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.clean_store("makes the store fail, and counts all dead letters")]
 
-OUTAGE_S = 6.0
-"""Longer than a worker takes to decide on a refusal."""
+REFUSAL_AFTER_S = 3.0
+"""In place of five minutes."""
+OUTAGE_S = 2 * REFUSAL_AFTER_S
 GOOD = [f"good-{number}" for number in range(10)]
 HELD = [f"held-{number}" for number in range(3)]
 
@@ -72,6 +73,8 @@ class Deployment:
 
         environment = self.project.environment
         environment["STORE"] = store
+        for name, seconds in request.getfixturevalue("limits").items():
+            environment[name] = str(seconds)
         environment["CELERY_RESULT_BACKEND"] = self._result_url(request, stack)
         if store in ("postgres", "redis"):
             environment["CELERY_BROKER_URL"] = environment["CELERY_RESULT_BACKEND"]
@@ -174,7 +177,16 @@ class Deployment:
 
 
 @pytest.fixture
-def site(request, tmp_path):
+def limits():
+    """The worker's fixed times that are shortened."""
+    return {"REFUSAL_AFTER_S": REFUSAL_AFTER_S}
+
+
+with_real_limits = pytest.mark.parametrize("limits", [{}], ids=["real-limits"])
+
+
+@pytest.fixture
+def site(request, tmp_path, limits):
     with ExitStack() as stack:
         yield Deployment(request.param, request, tmp_path, stack)
 
@@ -226,17 +238,19 @@ def test_an_error_for_all_ids_is_waited_out(site):
     assert site.stored_ids() <= set(HELD)
 
 
+@with_real_limits
 @on_stores("django-db-by-name")
-def test_a_short_error_for_all_calls_of_a_task_is_waited_out_although_the_test_record_passes(site):
+def test_a_short_error_for_one_call_is_waited_out_although_the_test_record_passes(site):
     site.fail("*")
-    site.send(*HELD)
+    site.send(HELD[0])
     site.await_log("keeping their messages")
     time.sleep(1.5 * OUTAGE_S)
     site.fail("")
 
-    site.await_end(HELD, dead=0)
+    site.await_end(HELD[:1], dead=0)
 
 
+@with_real_limits
 @on_stores("django-db-by-name")
 def test_a_short_error_for_all_members_of_a_chord_is_waited_out_and_holds_no_slot(site):
     site.fail("*")
@@ -364,13 +378,34 @@ def test_a_stopping_worker_waits_for_a_store_that_fails_for_all_ids(site):
     assert site.project.run("python", "jobs.py", "held-0").split() == ["SUCCESS"]
 
 
+@pytest.mark.parametrize("limits", [{"STORE_WAIT_S": 3.0}], ids=["short-wait"])
+@pytest.mark.parametrize("sends", ["work.delay()", "chord([work.si(), work.si()])(echo.s())"], ids=["task", "chord"])
+@pytest.mark.proof_variants("chord")
+@on_stores("django-db")
+def test_without_a_limit_on_the_grace_period_a_stopping_worker_gives_up_on_a_dead_store(site, sends):
+    site.project.run(
+        "python",
+        "-c",
+        f"from jobs import *; from celery import chord; app.control.cancel_consumer('celery', reply=True); {sends}",
+    )
+    for table in ("taskresult", "chordcounter"):
+        site.sql("site.db", f"alter table django_celery_results_{table} rename to old_{table}")
+    site.project.run("python", "-c", "from jobs import *; app.control.add_consumer('celery')")
+    eventually(site.runs)
+
+    assert site.worker.stop(within_s=WAIT_S) == 0
+    depth = site.client._celeriac.producer.broker().admin.depth(["celery"])[0]
+    assert depth.dead == 0
+    assert depth.ready + depth.claimed + depth.delayed >= 1
+
+
 @on_stores(proof=("django-db",))
 def test_a_second_signal_ends_the_wait_for_the_store_and_the_worker_says_what_it_gives_up(site):
     site.fail("*")
     site.send("held-0")
     eventually(site.runs)
     site.worker.process.terminate()
-    site.await_log("the shutdown waits without a limit")
+    site.await_log("the shutdown waits for up to")
 
     assert site.worker.stop() == 0
     assert "Task work[held-0]: the outcome of this run is dropped" in site.worker.output()

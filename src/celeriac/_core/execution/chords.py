@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Any, Protocol, TypeVar
 
 from msgspec import Struct
@@ -38,9 +39,11 @@ from celeriac._core.model.errors import (
 )
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import Clock, Serializer
-from celeriac._core.model.runs.context import Run, peek_run
+from celeriac._core.model.runs.context import Run, environment_of, peek_run
 from celeriac._core.model.runs.run import ChordCounter, ResultPolicy, Runnable
+from celeriac._core.model.runs.shutdown import STORE_WAIT_S
 from celeriac._core.model.stores.essential import essential_writes
+from celeriac._core.model.stores.unknown_errors import REFUSAL_AFTER_S
 from celeriac._core.model.workflows.canvas import EXPRESSIONS, Expression, FollowingSteps
 from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.workflows.derived_ids import DerivedIds
@@ -69,8 +72,11 @@ _CHORD_S_MIN = 30 * 24 * 3600.0
 """The minimum lifetime of a chord, however soon results expire: workers may be down for days, and a header task may
 have a later ETA. A chord that has succeeded is always removed.
 """
-_UNAVAILABLE_S_MAX = 300.0
-"""How long a finished run waits for the result store before its message is requeued and run again."""
+_UNAVAILABLE_S_MAX = REFUSAL_AFTER_S + 60.0
+"""How long a finished run waits for the result store before its message is requeued and run again.
+
+An unknown error has to prove to be a refusal before that, or the task would be repeated for ever.
+"""
 _STOPPING_UNCONFIRMED_S_MAX = 4.0
 """How long it waits for absent replicas once its worker is stopping. The node's last commit waits as long."""
 
@@ -383,8 +389,7 @@ def retry_backend_call(do: Callable[[], R], run: Run | None = None) -> R:
         run: The run for which it is made, if that is not the current run.
 
     Raises:
-        BackendUnavailable: After five minutes, or after a few seconds if the worker is stopping and replicas are
-            absent.
+        BackendUnavailable: After six minutes, or sooner if the worker is stopping.
     """
     ends_at = time.monotonic() + _UNAVAILABLE_S_MAX
     pause_s = _RETRY_FIRST_S
@@ -395,8 +400,7 @@ def retry_backend_call(do: Callable[[], R], run: Run | None = None) -> R:
             with essential_writes():
                 return do()
         except BackendUnavailable as exc:
-            if exc.lacks_replicas and _is_worker_stopping(run or peek_run()):
-                ends_at = min(ends_at, time.monotonic() + _STOPPING_UNCONFIRMED_S_MAX)
+            ends_at = min(ends_at, time.monotonic() + _shutdown_wait_s(run or peek_run(), exc))
             if isinstance(exc, SchemaTooNew) or time.monotonic() + pause_s > ends_at:
                 raise
 
@@ -408,8 +412,13 @@ def retry_backend_call(do: Callable[[], R], run: Run | None = None) -> R:
         pause_s = min(2 * pause_s, _RETRY_MAX_S)
 
 
-def _is_worker_stopping(run: Run | None) -> bool:
-    return run is not None and run.context.is_stopping
+def _shutdown_wait_s(run: Run | None, error: BackendUnavailable) -> float:
+    """Return how much longer a shutdown lets a run wait for a store, apart from the end of the grace period."""
+    if run is None or not run.context.is_stopping:
+        return inf
+    if error.lacks_replicas:
+        return _STOPPING_UNCONFIRMED_S_MAX
+    return inf if environment_of(run.context).has_grace_limit else STORE_WAIT_S
 
 
 def header_outcome(

@@ -100,6 +100,7 @@ def make_env(
         time_limit_s=config.policy.time_limit_s,
         soft_time_limit_s=config.policy.soft_time_limit_s,
         is_stopping=is_stopping,
+        has_grace_limit=config.grace_s is not None,
         virtual_clock=clock,
         parks_unfit_calls=config.policy.unfit_wait_s > 0,
     )

@@ -4,27 +4,24 @@ An adapter knows some errors to be outages, such as a full disk, and some to be 
 large. Any other error is unknown (`is_unknown`). It may come from a trigger or a signal receiver that dislikes one row,
 and then waiting would stop the node for good. Or it may be a hosted service's way to say that a quota is used up, and
 then failing the task would bury all that the node runs. No list of classes can tell the two apart, so the node does it
-by evidence: the error is a refusal if writes under other ids succeed while this one fails again and again.
+by evidence: the error is a refusal if this write has failed for five minutes, while writes under other ids succeeded.
+That outlasts the restart of a service on which a receiver depends.
 
-A settlement that has failed by itself with such an error is kept, and retried every second while the others go on.
-After each failure, `WriteEvidence.examine` tests the store:
+A settlement that has failed by itself with such an error is kept while the others go on. It is retried after a second,
+and less often as time passes. After each failure, `WriteEvidence.examine` tests the store:
 
-1. If the store does not answer, that is an outage.
-2. If it takes a test record under a new id (`Backend.probe_write`), the failure counts against the settlement. If it
-   has taken one earlier but not now, it is the store that fails at times, and the count begins anew.
+1. If the store does not answer, that is an outage, and the five minutes begin anew.
+2. If it takes a test record under a new id (`Backend.probe_write`), the time since the previous failure counts against
+   the settlement. If it has taken one earlier but not now, it is the store that fails at times, and they begin anew too.
 3. If it has never taken a test record, the application may refuse the ids that it does not know. The results of other
-   tasks then stand in: the failure counts if one of them was stored since the settlement began to fail.
+   tasks then stand in: the time counts if one of them was stored since the settlement began to fail.
 
-A test record belongs to no task, so it passes a receiver that fails for all rows of one task. If several calls of a task
-are failing, and no other call of it has been stored, they therefore get many more attempts.
-
-Nor does a test record say anything about messages. A follow-up is refused only if the broker has meanwhile taken a
-follow-up of another task, and after as many attempts, because the error may hit all messages of one queue.
+A test record says nothing about messages. A follow-up is refused only if the broker has meanwhile taken a follow-up of
+another task too.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from enum import Enum, auto
@@ -32,14 +29,17 @@ from enum import Enum, auto
 from msgspec import Struct
 
 from celeriac._core.model.message import Ack, Record, Settlement
-from celeriac._core.model.ports import Backend, StoreAdapter
+from celeriac._core.model.ports import Backend, Clock, StoreAdapter
 from celeriac._core.model.states import SUCCESS
+from celeriac._core.model.stores.unknown_errors import REFUSAL_AFTER_S
+from celeriac._core.model.times.clock import SystemClock
 from celeriac._core.runtime.recent import RecentDict
 
-_FAILURES_MAX = 5
-"""The counted failures that make a refusal. An overloaded store fails writes at random, so one would prove little."""
-_COMMON_FAILURES_MAX = 60
-"""The same, if the error may hit all calls of the task. That takes at least a minute."""
+_PAUSE_SHARE = 0.1
+"""The pause before a retry, as a share of the time for which the settlement has been failing."""
+_PAUSE_MAX_S = 15.0
+_COUNTED_GAP_MAX_S = 2 * _PAUSE_MAX_S
+"""Of the time between two failures, no more counts. A longer gap may have been an outage, in which nothing is examined."""
 _KEPT_MAX = 200
 """With this many settlements kept, the node claims no more, because each retry costs several requests."""
 _REMEMBERED_MAX = 10_000
@@ -56,16 +56,20 @@ class ErrorKind(Enum):
 class _Failing(Struct):
     """A settlement that has failed with an unknown error."""
 
-    task: str
     began_at: float
     """The wall time of its first failure."""
-    count: int = 0
-    """How many of its failures count against it."""
-    is_singled_out: bool = False
-    """Whether another call of its task has been stored since `began_at`."""
+    failed_at: float
+    """The monotonic time of its latest failure."""
+    failing_s: float = 0.0
+    """The time from its first failure to the latest."""
+    counted_s: float = 0.0
+    """The part of that time which counts against it."""
     has_seen_send: bool = False
     """Whether the follow-ups of another settlement have been committed since `began_at`."""
-    is_refused: bool = False
+
+    @property
+    def is_refused(self) -> bool:
+        return self.counted_s >= REFUSAL_AFTER_S
 
 
 class WriteEvidence:
@@ -75,8 +79,9 @@ class WriteEvidence:
         done_at: Returns the wall time at which the task of a record has ended, or 0 if that is unknown.
     """
 
-    def __init__(self, done_at: Callable[[Record], float]) -> None:
+    def __init__(self, done_at: Callable[[Record], float], clock: Clock | None = None) -> None:
         self._done_at = done_at
+        self._clock = clock or SystemClock()
         self.failures = RecentDict[Hashable, _Failing](_REMEMBERED_MAX)
         """These settlements, by `_key_of` each. One whose lease is lost may never return."""
         self._taking_tests: set[int] = set()
@@ -92,38 +97,28 @@ class WriteEvidence:
             store: The store that has raised the error.
             backend: The records in that store, or None if the write had none.
         """
-        failing = self._failing_of(settlement)
+        now = self._clock.monotonic()
+        key = _key_of(settlement)
+        if key not in self.failures:
+            self.failures[key] = _Failing(began_at=self._clock.wall(), failed_at=now)
+        failing = self.failures[key]
+
+        gap_s = min(now - failing.failed_at, _COUNTED_GAP_MAX_S)
+        failing.failed_at = now
+        failing.failing_s += gap_s
+
         if not is_answering(store):
-            failing.count = 0
+            failing.counted_s = 0.0
             return ErrorKind.OUTAGE
 
         if backend is None or _takes_test_record(backend):
             self._taking_tests.add(id(store))
-            failing.count += 1
+            failing.counted_s += gap_s
         elif id(store) in self._taking_tests:
-            failing.count = 0
+            failing.counted_s = 0.0
         elif self._has_stored_any(backend, self._latest_ids.values(), failing.began_at):
-            failing.count += 1
-
-        may_be_refused = failing.count >= _FAILURES_MAX
-        if may_be_refused and backend is not None and self._may_hit_whole_task(failing, backend):
-            may_be_refused = failing.count >= _COMMON_FAILURES_MAX
-        failing.is_refused = may_be_refused
+            failing.counted_s += gap_s
         return ErrorKind.REFUSAL if failing.is_refused else ErrorKind.UNDECIDED
-
-    def _failing_of(self, settlement: Settlement) -> _Failing:
-        key = _key_of(settlement)
-        if key not in self.failures:
-            self.failures[key] = _Failing("" if settlement.head is None else settlement.head.task, time.time())
-        return self.failures[key]
-
-    def _may_hit_whole_task(self, failing: _Failing, backend: Backend) -> bool:
-        """Return whether other calls of a settlement's task are failing too, and none has been stored meanwhile."""
-        if not failing.is_singled_out and failing.task in self._latest_ids:
-            failing.is_singled_out = self._has_stored_any(backend, [self._latest_ids[failing.task]], failing.began_at)
-        if failing.is_singled_out:
-            return False
-        return any(other.task == failing.task for other in self.failures.values() if other is not failing)
 
     def _has_stored_any(self, backend: Backend, task_ids: Iterable[str], since_at: float) -> bool:
         """Return whether one of these tasks has ended after a wall time, and has a stored SUCCESS.
@@ -141,6 +136,14 @@ class WriteEvidence:
         """Return whether a settlement has failed with an unknown error."""
         return _key_of(settlement) in self.failures
 
+    def is_retry_due(self, settlement: Settlement) -> bool:
+        """Return whether a settlement has paused for long enough since its latest unknown error, if it has had one."""
+        failing = self.failures.get(_key_of(settlement))
+        if failing is None:
+            return True
+        pause_s = min(_PAUSE_SHARE * failing.failing_s, _PAUSE_MAX_S)
+        return self._clock.monotonic() >= failing.failed_at + pause_s
+
     def is_refused(self, settlement: Settlement) -> bool:
         """Return whether the store is known to refuse the outcome of this settlement's task."""
         failing = self.failures.get(_key_of(settlement))
@@ -149,7 +152,7 @@ class WriteEvidence:
     def are_follow_ups_refused(self, settlement: Settlement) -> bool:
         """Return whether an unknown error in sending a follow-up of this settlement is a refusal."""
         failing = self.failures.get(_key_of(settlement))
-        return failing is not None and failing.has_seen_send and failing.count >= _COMMON_FAILURES_MAX
+        return failing is not None and failing.has_seen_send and failing.is_refused
 
     def note_sent(self) -> None:
         """Note that the broker has taken the follow-ups of some settlement."""

@@ -6,6 +6,7 @@ import logging
 from math import inf
 
 from celeriac._core.engine.state import EngineState
+from celeriac._core.model.runs.shutdown import STORE_WAIT_S
 
 log = logging.getLogger("celeriac.worker")
 
@@ -24,19 +25,21 @@ class StoreWait:
     def update(self, outcome_count: int, now: float) -> bool:
         """Note how many outcomes wait for a store at a monotonic time. Return whether the wait has just ended."""
         state = self._state
-        has_ended = state.awaits_store and not outcome_count
-        state.awaits_store = bool(outcome_count)
         self._began_at = min(self._began_at, now) if outcome_count else inf
+        ends_at = state.ends_at if state.ends_at < inf else self._began_at + STORE_WAIT_S
 
-        if self.waited_s(now) >= _NOTE_AFTER_S and not self._is_noted and not state.is_grace_over:
+        was_waiting = state.awaits_store
+        state.awaits_store = outcome_count > 0 and now < ends_at
+
+        if self.waited_s(now) >= _NOTE_AFTER_S and not self._is_noted and state.awaits_store:
             self._is_noted = True
-            limit = "without a limit" if state.ends_at == inf else f"for up to {state.ends_at - now:.0f} s more"
             text = (
-                "The outcomes of %d finished tasks are not stored yet, so the shutdown waits %s. Another signal ends "
-                "the wait, and those tasks then run again."
+                "The outcomes of %d finished tasks are not stored yet, so the shutdown waits for up to %.0f s more. "
+                "Another signal ends the wait, and those tasks then run again."
             )
-            log.warning(text, outcome_count, limit, extra={"action": "shutdown_awaits_store", "count": outcome_count})
-        return has_ended
+            fields = {"action": "shutdown_awaits_store", "count": outcome_count}
+            log.warning(text, outcome_count, ends_at - now, extra=fields)
+        return was_waiting and not state.awaits_store
 
     def waited_s(self, now: float) -> float:
         """Return for how long outcomes have been waiting during the shutdown, without a break."""

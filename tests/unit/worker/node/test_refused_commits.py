@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from celeriac._core.engine.events import Confirmed
 from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
-from celeriac._core.model.message import Ack, Bury, Message, Record, Settlement
+from celeriac._core.model.message import Ack, Bury, Head, Message, Record, Settlement
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
@@ -137,16 +137,124 @@ def test_an_unknown_error_in_a_follow_up_is_a_refusal_only_if_another_is_sent(od
         )
         for one in broker.take(["q"], 2, 0.0)
     ]
-    committer = Committer(broker, None, lambda *_, **__: None)
+    clock = ByHand()
+    committer = Committer(broker, None, lambda *_, **__: None, clock=clock)
 
     for _ in range(30):
         left = committer.commit(left, None).left
-    assert left, "a short error fails nothing"
-    for _ in range(40):
-        left = committer.commit(left, None).left
+        clock.now += 10.0
+    assert left, "an error of under five minutes fails nothing"
+    left = committer.commit(left, None).left
 
     assert (len(left), broker.admin.depth(["q"])[0].dead) == (waiting, dead)
     broker.close()
+
+
+class OddRows(MemoryBroker):
+    """A broker that raises an arbitrary error for the results whose ids begin with "odd", and may be down."""
+
+    is_odd = True
+    is_down = False
+
+    def __init__(self) -> None:
+        super().__init__(f"memory://{uuid.uuid4().hex}", {"lease_s": 300.0})
+        self.attempts = 0
+
+    def settle(self, settlements, then_take=None):
+        if self.is_down:
+            raise BrokerUnavailable("gone fishing")
+        if self.is_odd and any(record.id.startswith("odd") for one in settlements for record in one.records):
+            self.attempts += 1
+            raise RuntimeError("not today")
+        return super().settle(settlements, then_take)
+
+
+class Node:
+    """A consumer on a clock of its own, which has finished some calls whose results are odd."""
+
+    def __init__(self, odd_count, selector):
+        self.broker = OddRows()
+        self.broker.open()
+        self.clock = ByHand()
+        self.told = []
+        committer = Committer(self.broker, None, self._tell, clock=self.clock)
+        self.link = BrokerConsumer(self.broker, committer, ("q",), selector, self.clock, self._tell)
+        self.finish([f"odd-{number}" for number in range(odd_count)])
+
+    def _tell(self, action, text, **_):
+        self.told.append(action)
+
+    def finish(self, ids):
+        self.broker.publish([Message(task_id, "t", "q", b"{}", b"[]") for task_id in ids])
+        for one in self.broker.take(["q"], len(ids), 0.0):
+            records = (Record(one.message.id, "SUCCESS", b"{}", 60.0),)
+            self.link.settle([Settlement(one.receipt, Ack(), records, head=Head(one.message.id, "t"))], ())
+        self.link.advance()
+
+    def wait(self, seconds):
+        for _ in range(seconds):
+            self.clock.now += 1.0
+            self.link.advance()
+
+
+@pytest.fixture
+def node(request):
+    with selectors.DefaultSelector() as selector:
+        node = Node(getattr(request, "param", 1), selector)
+        yield node
+        node.link.close()
+        node.broker.close()
+
+
+@pytest.mark.parametrize("node", [1, 3], indirect=True)
+def test_an_unknown_error_is_a_refusal_after_five_minutes_however_many_calls_it_hits(node):
+    waiting = node.link.pending
+    node.finish(["good"])
+    node.wait(299)
+    assert node.link.pending == waiting
+
+    node.wait(17)
+    assert node.link.pending == 0
+
+
+def test_an_unknown_error_is_retried_less_often_as_time_passes(node):
+    node.wait(10)
+    early_attempts = node.broker.attempts
+    node.wait(200)
+    node.broker.attempts = 0
+    node.wait(60)
+    assert 0 < node.broker.attempts <= early_attempts / 2
+
+    node.broker.is_odd = False
+    node.wait(16)
+    assert node.link.pending == 0
+
+
+def test_the_time_of_an_outage_does_not_count_toward_a_refusal(node):
+    node.broker.is_down = True
+    node.wait(3600)
+    node.broker.is_down = False
+    node.wait(240)
+    assert node.link.pending == 1
+
+
+def test_a_stopping_node_retries_an_unknown_error_every_second(node):
+    node.wait(200)
+    node.link.stop_consuming()
+    node.broker.is_odd = False
+    node.wait(1)
+    assert node.link.pending == 0
+
+
+@pytest.mark.parametrize(("node", "claims"), [(199, True), (200, False)], indirect=["node"])
+def test_200_waiting_outcomes_stop_the_claims_and_none_is_decided_early(node, claims):
+    waiting = node.link.pending
+    node.wait(2)
+    node.broker.publish([Message("good", "t", "q", b"{}", b"[]")])
+    node.link.want(1)
+    assert bool(node.link.advance()) == claims
+    assert node.link.pending == waiting
+    assert ("too_many_outcomes" in node.told) != claims
 
 
 def test_large_messages_are_taken_a_few_at_a_time_until_small_ones_follow(broker, link):

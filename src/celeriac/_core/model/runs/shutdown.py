@@ -9,6 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 
+STORE_WAIT_S = 25.0
+"""How long a shutdown waits for a store if its grace period has no limit. The store may be gone for good."""
+
 _checks: list[Callable[[], bool]] = []
 """One for each child that this process serves as. Only a worker that is embedded in a program can have several."""
 

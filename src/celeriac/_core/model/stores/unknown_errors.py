@@ -12,6 +12,9 @@ from celeriac._core.model.errors import ImproperlyConfigured, OperationalError
 
 _Error = TypeVar("_Error", bound=Exception)
 
+REFUSAL_AFTER_S = 300.0
+"""For how long a write must fail with an unknown error, while its store takes others, to count as refused."""
+
 
 def mark_unknown(error: _Error) -> _Error:
     """Return a store error, with a note that the adapter does not know its cause and has only guessed its class."""
