@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shutil
 import signal
+import time
+from contextlib import closing
 
 import pytest
 
@@ -11,8 +13,8 @@ from celeriac import chord
 from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
 from support.paths import APPS
 from support.reruns import never_rerun
-from support.waiting import WAIT_S, eventually
-from support.workers import lines
+from support.waiting import SCALE, WAIT_S, eventually
+from support.workers import Site, lines
 
 proof = pytest.mark.proof
 POOLS = [
@@ -104,3 +106,24 @@ def test_a_task_that_always_times_out_unacknowledged_becomes_a_dead_letter(site,
     dead = broker.admin.dead(None, 10)
     broker.close()
     assert [(each.message.id, each.crashes) for each in dead] == [(result.id, 2)]
+
+
+@pytest.mark.slow
+@pytest.mark.proof_variants("rabbit")
+def test_a_kill_during_a_shutdown_counts_as_no_crash(tmp_path, broker_url):
+    with closing(Site(tmp_path, APPS / "jobs.py", broker_url)) as site:
+        options = ("-c", "1", "--", "task_crash_limit=1", f"worker_lease_s={SCALE}")
+        result = site.send("hold", "noted")
+
+        # The second start is reported to the broker at once, because the message has come back from a lost worker.
+        for starts in (1, 2):
+            worker = site.start_worker(*options)
+            eventually(lambda starts=starts: len(site.lines("noted")) == starts, WAIT_S)
+            worker.process.terminate()
+            eventually(lambda worker=worker: "warm shutdown" in worker.output(), WAIT_S)
+            time.sleep(0.5 * SCALE)  # for the request that withdraws the report
+            worker.kill_all()
+
+        site.start_worker(*options)
+        (site.folder / "noted.end").touch()
+        assert result.get(timeout=WAIT_S) == "noted"

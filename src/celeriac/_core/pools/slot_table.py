@@ -20,7 +20,7 @@ word  meaning
 2     the start time, in seconds on the monotonic clock, as a float
 3     the number of the job that is asked to stop, 0 for none
 4     the number of the job that started last, kept when idle
-5     in record 0 only: 1 once the worker is stopping
+5     in record 0 only: 1 once the worker is stopping; the broker then counts no crash
 6     for a solo pool, the signal that its interrupt stands for; in the first
       record of a multi-slot child, 1 while it is asked to stay beyond its limits
 7     in a child's first record: the number of its records that are slots

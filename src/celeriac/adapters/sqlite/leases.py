@@ -35,6 +35,8 @@ from celeriac.adapters.sqlite.lanes import ORDERED, LaneHead, LaneTurns, priorit
 UNIT_BYTES = 64 * 1024
 # The size of one record of a slot table. Its first 8 bytes are the key of the running message, or 0.
 _RECORD_BYTES = 64
+# The word of the first record that is 1 once the worker is stopping.
+_STOPPING_WORD = slice(40, 48)
 _UNITS_MAX = 1 << 20
 
 BOOT_ID = machine.BOOT_ID
@@ -280,8 +282,11 @@ def find_lost_owners(conn: ClockedConnection, fd: int, path: str) -> list[LostOw
 
 
 def running_keys(fd: int, region: int, units: int) -> set[int]:
-    """Return the keys of the messages that a region's slot table shows as running."""
+    """Return the keys of the messages that a dead owner's slot table shows as running, or none if it was stopping."""
     data = read_at(fd, units * UNIT_BYTES, region * UNIT_BYTES)
+    if any(data[_STOPPING_WORD]):
+        return set()
+
     keys = {struct.unpack_from("=Q", data, at)[0] for at in range(0, len(data) - 7, _RECORD_BYTES)}
     keys.discard(0)
     return keys

@@ -411,6 +411,7 @@ class Node:
 
     def _announce_stop(self, signal_name: str, request: StopRequested) -> StopRequested:
         self._pool.announce_shutdown()
+        self._services.renewer.note_shutdown()
         self._consumer.stop_consuming()
 
         methods = [observer.on_node_stopping for observer in self._observers.all]

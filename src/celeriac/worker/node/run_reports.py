@@ -6,6 +6,9 @@ the node reports only every few seconds, and leaves out the tasks that have just
 
 A task that kills its worker at once would never be in such a report. A task that has come back from a lost worker is
 therefore reported before it starts again (`celeriac._core.engine.arrivals`), and only its first crash goes uncounted.
+
+A stopping worker reports no task. If it dies then, its service manager has most likely killed it for taking too long,
+and three deploys must not make a dead letter of a sound task.
 """
 
 from __future__ import annotations
@@ -41,6 +44,8 @@ class RunReporter:
         self._running: Sequence[int] = ()
         self._started: list[Receipt] = []
         self._reported: set[int] = set()
+        self.is_stopping = False
+        """Whether the worker's shutdown has begun."""
 
     def report_running(self, age_s: float) -> None:
         """Report the tasks that have been running for `age_s` seconds. Makes no request if the broker knows them."""
@@ -61,6 +66,8 @@ class RunReporter:
         self._started = [receipt for receipt in self._started if receipt in self._claimed]
         keys = {receipt.key for receipt in self._started if isinstance(receipt.key, int)}
         keys.update(self._running)
+        if self.is_stopping:
+            keys.clear()
         if keys == self._reported:
             return
         try:

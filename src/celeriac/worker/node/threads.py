@@ -150,6 +150,7 @@ class LeaseRenewer(threading.Thread):
         self._claimed_at = clock.monotonic()
         self._awaits_claim = False
         """Whether the thread sleeps past the time of the next report, so that a claim has to wake it."""
+        self._report_at = 0.0
         self._unpark_at = 0.0
         self._unpark_backoff = Backoff(_UNPARK_FIRST_S, _UNPARK_MAX_S)
 
@@ -168,7 +169,6 @@ class LeaseRenewer(threading.Thread):
         retry_s = min(renewal_s / 4, 0.5)
         report_s = min(renewal_s, self._broker.facts.report_s)
         renew_at = 0.0
-        report_at = 0.0
 
         while not self._is_stopping:
             now = self._clock.monotonic()
@@ -176,13 +176,13 @@ class LeaseRenewer(threading.Thread):
                 is_renewed = self._renew()
                 pause_s = renewal_s if is_renewed else retry_s
                 renew_at = now + pause_s
-            if now + _EARLY_S >= report_at:
-                report_at = now + report_s
+            if now + _EARLY_S >= self._report_at:
+                self._report_at = now + report_s
                 if self._node.reporter is not None:
                     self._node.reporter.report_running(age_s=report_s / 2)
 
             self._sweep(now)
-            self._pause(renew_at, report_at)
+            self._pause(renew_at, self._report_at)
 
     def _pause(self, renew_at: float, report_at: float) -> None:
         """Sleep until the next renewal, sweep or report is due. The arguments are monotonic times."""
@@ -205,6 +205,13 @@ class LeaseRenewer(threading.Thread):
         """Note that the node has claimed messages at this monotonic time. Call it once they are among its receipts."""
         self._claimed_at = now
         if self._awaits_claim:
+            self._wakeup.set()
+
+    def note_shutdown(self) -> None:
+        """Withdraw the report of the running tasks now, so that a kill counts as no crash of theirs."""
+        if self._node.reporter is not None:
+            self._node.reporter.is_stopping = True
+            self._report_at = 0.0
             self._wakeup.set()
 
     def stop(self) -> None:
