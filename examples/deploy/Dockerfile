@@ -1,5 +1,5 @@
 # Put this file beside your package "proj", a requirements.txt, and a folder "vendor" with the wheel from `make dist`.
-# Name the wheel in requirements.txt by its path, as in ./vendor/celeriac-0.1.0.dev0-py3-none-any.whl[redis]
+# Name the wheel in requirements.txt by its path, as in ./vendor/celeriac-0.1.0.dev3950+g1a2b3c4d5-py3-none-any.whl[redis]
 FROM python:3.13-slim
 
 RUN useradd --create-home --uid 1000 proj

@@ -6,7 +6,8 @@ RUN useradd --create-home --uid 1000 shop
 WORKDIR /srv/shop
 COPY requirements.txt .
 COPY vendor vendor
-RUN pip install --no-cache-dir -r requirements.txt
+# The wheel's name includes its commit.
+RUN pip install --no-cache-dir "$(ls vendor/celeriac-*.whl)[django,postgresql,web]" -r requirements.txt
 COPY . .
 USER 1000
 

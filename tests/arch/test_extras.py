@@ -4,7 +4,6 @@ import re
 
 import pytest
 
-from celeriac import __version__
 from celeriac.adapters.table import BACKENDS, BROKERS
 from support.paths import ROOT
 
@@ -44,10 +43,5 @@ def test_extras_refer_only_to_extras_that_exist():
 
 
 def test_the_shim_works_with_rabbitmq_without_an_extra():
-    project = tomllib.loads((ROOT / "shim/pyproject.toml").read_text())["project"]
-    assert set(extras(ROOT)["amqp"]) <= set(project["dependencies"])
-
-
-def test_the_shim_requires_exactly_this_version():
-    project = tomllib.loads((ROOT / "shim/pyproject.toml").read_text())["project"]
-    assert f"celeriac=={__version__}" in project["dependencies"]
+    hooks = tomllib.loads((ROOT / "shim/pyproject.toml").read_text())["tool"]["hatch"]["metadata"]["hooks"]
+    assert set(extras(ROOT)["amqp"]) <= set(hooks["custom"]["dependencies"])

@@ -54,17 +54,28 @@ class Checkout:
         assert (done.returncode == 0) == succeeds, f"{script}\n{done.stdout}\n{done.stderr}"
         return done.stdout if succeeds else done.stdout + done.stderr
 
+    def with_own_wheels(self, lines: str) -> str:
+        """Replace the guide's names of wheels with those that were built."""
+
+        def built_wheel(match: re.Match[str]) -> str:
+            (wheel,) = (self.folder / "vendor").glob(f"{match[1]}-*.whl")
+            return f"vendor/{wheel.name}"
+
+        return re.sub(r"vendor/(\w+)-\S+\.whl", built_wheel, lines)
+
     def declare(self, tool: str, requirements: list[str], *, has_recipe: bool = False) -> None:
         """Write the project's requirements, with the lines that the guide adds to them or without."""
         if tool == "pip":
-            (self.folder / "requirements.txt").write_text("\n".join([PIP_LINES * has_recipe, *requirements]))
+            wheels = self.with_own_wheels(PIP_LINES * has_recipe)
+            (self.folder / "requirements.txt").write_text("\n".join([wheels, *requirements]))
             return
         if has_recipe:
             requirements = [*requirements, "celeriac", *["celery"] * ("celery[" not in requirements[0])]
         python = f"=={sys.version_info.major}.{sys.version_info.minor}.*"
+        table = self.with_own_wheels(POETRY_TABLE * has_recipe)
         (self.folder / "pyproject.toml").write_text(
             f'[project]\nname = "shop"\nversion = "1"\nrequires-python = "{python}"\n'
-            f"dependencies = {json.dumps(requirements)}\n[tool.poetry]\npackage-mode = false\n{POETRY_TABLE * has_recipe}"
+            f"dependencies = {json.dumps(requirements)}\n[tool.poetry]\npackage-mode = false\n{table}"
         )
 
     def has_shim(self) -> bool:
@@ -113,8 +124,9 @@ def test_the_package_survives_later_installs_and_a_new_checkout(shop, tool, requ
 
 
 def test_poetry_takes_the_recipe_in_a_project_without_the_table_project(shop):
+    table = shop.with_own_wheels(POETRY_TABLE)
     (shop.folder / "pyproject.toml").write_text(
-        f'[tool.poetry]\npackage-mode = false\n{POETRY_TABLE}python = "^3.10"\ndjango-celery-results = "2.6.0"\n'
+        f'[tool.poetry]\npackage-mode = false\n{table}python = "^3.10"\ndjango-celery-results = "2.6.0"\n'
     )
     shop.run(f"python -m venv .venv\n{POETRY}poetry update")
     assert shop.has_shim()

@@ -57,7 +57,7 @@ def test_a_wheel_holds_every_source_file_and_the_license(name, source):
     with zipfile.ZipFile(wheel_of(name)) as wheel:
         files = set(wheel.namelist())
     about = {file for file in files if ".dist-info/" in file}
-    assert files - about == set(run("git", "ls-files", cwd=source).stdout.splitlines())
+    assert files - about - {"celeriac/_version.py"} == set(run("git", "ls-files", cwd=source).stdout.splitlines())
     assert any(file.endswith("/LICENSE") for file in about)
 
 

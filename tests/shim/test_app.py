@@ -415,7 +415,7 @@ def test_it_can_be_installed_beside_a_pin_on_another_version():
         check=True,
     )
     found = {one["metadata"]["name"]: one["metadata"]["version"] for one in json.loads(done.stdout)["install"]}
-    assert found["celery"] == "5.6.3+celeriac"
+    assert found["celery"] == f"5.6.3+celeriac.{found['celeriac'].replace('+', '.')}"
     assert {"redis", "six", "tzlocal", "python-dateutil"} <= found.keys()
 
 

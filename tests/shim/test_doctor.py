@@ -104,7 +104,8 @@ def test_defaults_that_the_package_restores_are_not_listed_and_a_misspelled_sett
 def test_a_package_that_is_partly_overwritten_is_an_error(tmp_path, damage):
     """tests/ecosystem/test_installing.py has pip do this."""
     site = tmp_path / "site-packages"
-    install(site, "celery", "5.7.0+celeriac", "celery/beat.py,sha256=0,1" if damage == "changed" else "")
+    version = "5.7.0+celeriac.0.1.0.dev3950.g1a2b3c4d5"
+    install(site, "celery", version, "celery/beat.py,sha256=0,1" if damage == "changed" else "")
     if damage == "installed twice":
         install(site, "celery", "5.6.3")
     findings = doctor(tmp_path, "doctor --json", 1, PYTHON, PYTHONPATH=str(site))

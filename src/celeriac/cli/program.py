@@ -117,7 +117,7 @@ class _LazyGroup(GlobalOptionHint, click.Group):
         if name in CONFORMANCE_COMMANDS and name not in _commands:
             raise MissingDependency(
                 f"`celeriac {name}` needs the package celeriac-conformance",
-                f"{pip_command('./conformance')}  # in your clone of Celeriac",
+                f"{pip_command('.', './conformance')}  # in your clone of Celeriac",
             )
         if not _commands.is_built_in(name):
             check_command(name, self.list_commands(ctx))

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import sysconfig
+from importlib import metadata
 from pathlib import Path
 
 import pytest
 
+from celeriac import __version__
 from support.paths import ROOT
 
 pytestmark = pytest.mark.slow
@@ -22,6 +25,13 @@ def run_python(folder: Path, *arguments: str, **environment: str) -> subprocess.
 
 
 @pytest.mark.never_rerun
+def test_the_distribution_requires_the_build_of_its_own_commit() -> None:
+    assert re.fullmatch(r"[\d.]+\.dev\d+\+(g[0-9a-f]{9}|unknown)", __version__)
+    assert metadata.version("celeriac") == __version__
+    assert f"celeriac=={__version__}" in metadata.requires("celeriac-conformance")
+
+
+@pytest.mark.never_rerun
 def test_without_the_distribution_chaos_says_how_to_install_it(tmp_path: Path) -> None:
     for entry in Path(sysconfig.get_path("purelib")).iterdir():
         if "celeriac_conformance" not in entry.name:
@@ -30,7 +40,7 @@ def test_without_the_distribution_chaos_says_how_to_install_it(tmp_path: Path) -
     process = run_python(tmp_path, "-S", "-m", "celeriac", "chaos", "--tasks", "5", PYTHONPATH=str(ROOT / "src"))
     cause, next_step = process.stderr.splitlines()
     assert cause == "Error: `celeriac chaos` needs the package celeriac-conformance"
-    assert next_step.endswith(" ./conformance  # in your clone of Celeriac")
+    assert next_step.endswith(" . ./conformance  # in your clone of Celeriac")
     assert process.returncode == 78
 
 

@@ -22,7 +22,6 @@ import pytest
 import sqlalchemy as sa
 import yaml
 
-from celeriac import __version__
 from celeriac.cli.program import program
 from support.paths import ROOT
 from support.projects import SampleProject
@@ -415,7 +414,7 @@ def test_one_command_runs_it_and_leaves_nothing_behind(site):
     assert not any(Path(f"/proc/{child}").exists() for child in children)
 
 
-def test_its_deployment_files_have_valid_command_lines_and_this_release():
+def test_its_deployment_files_have_valid_command_lines():
     services = list(yaml.safe_load((SHOP / "compose.yaml").read_text())["services"].values())
     for path in (SHOP / "kubernetes").iterdir():
         for resource in yaml.safe_load_all(path.read_text()):
@@ -426,4 +425,3 @@ def test_its_deployment_files_have_valid_command_lines_and_this_release():
     assert {name for name, *_ in ours} == {"worker", "beat", "console"}
     for name, *options in ours:
         program.get_command(click.Context(program), name).make_context(name, options)
-    assert f"celeriac-{__version__}-" in (SHOP / "requirements.txt").read_text()

@@ -35,10 +35,11 @@ def _paths(entries: list[dict]) -> list[str]:
     return [path for value in values for path in ([value] if isinstance(value, str) else _paths(value))]
 
 
-def test_the_home_page_the_readme_and_the_changelog_name_the_version(site):
-    assert f"This is version {__version__}. " in site.pages["index.md"]
-    assert f"This is version {__version__}, " in site.pages["repository/README.md"]
-    assert f"\n## {__version__}\n" in site.pages["repository/CHANGELOG.md"]
+def test_the_home_page_the_readme_and_the_changelog_name_the_next_release(site):
+    release = __version__.partition(".dev")[0]
+    assert f"This is a development version of {release}. " in site.pages["index.md"]
+    assert f"This is a development version of {release}, " in site.pages["repository/README.md"]
+    assert f"\n## {release} (in development)\n" in site.pages["repository/CHANGELOG.md"]
 
 
 @pytest.mark.never_rerun

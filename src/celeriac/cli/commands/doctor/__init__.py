@@ -246,7 +246,7 @@ def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:
     """
     # The compatibility package is also a distribution named "celery". Only the suffix of its version tells it apart.
     installed = list(metadata.distributions(name="celery"))
-    theirs = [package for package in installed if not package.version.endswith("+celeriac")]
+    theirs = [package for package in installed if "+celeriac" not in package.version]
     if any(_is_damaged(package, theirs) for package in installed if package not in theirs):
         text = "the compatibility package is mixed with Celery, or its files were changed; make the environment anew"
         yield Finding("error", "install", f"{text}, and {_GUIDE}")
