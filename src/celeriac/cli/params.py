@@ -107,7 +107,7 @@ def _json_error(text: str, error: ValueError) -> str:
 
 
 class DateTimeType(_ParamType):
-    """An ISO 8601 date and time. The local time zone is the default."""
+    """An ISO 8601 date and time of a call. It needs a zone, except that the command ``celery`` reads it as UTC."""
 
     name = "moment"
 
@@ -118,30 +118,49 @@ class DateTimeType(_ParamType):
         moment = parse_datetime(str(value))
         if moment is None:
             self.fail(f"{value!r} is not a valid date and time. Example: {_example_datetime()}", param, ctx)
-        return moment
+        if moment.tzinfo is not None:
+            return moment
+
+        is_celery_command = ctx is not None and ctx.find_root().info_name == "celery"
+        if not is_celery_command:
+            typed = moment.isoformat()
+            self.fail(f"{value!r} has no time zone. Write {typed}Z for UTC, or an offset: {typed}+02:00", param, ctx)
+        return moment.replace(tzinfo=timezone.utc)
 
 
 class SecondsOrDateTimeType(DateTimeType):
-    """A number of seconds from now, or a date and time."""
+    """A time from now, as for `FromNowType`, or a date and time."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return seconds as a float, or an aware datetime."""
-        try:
-            seconds = float(value)
-        except (TypeError, ValueError):
-            moment = parse_datetime(str(value))
-            if moment is None:
-                text = f"{value!r} is neither seconds (300) nor a date and time ({_example_datetime()})"
-                self.fail(text, param, ctx)
-            return moment
+        seconds = _seconds_from_now(value)
+        if seconds is not None:
+            return seconds
 
-        if not math.isfinite(seconds):
-            self.fail(
-                f"{value!r} is not a valid time. Use seconds (300) or a date and time ({_example_datetime()})",
-                param,
-                ctx,
-            )
-        return seconds
+        if parse_datetime(str(value)) is None:
+            text = f"{value!r} is not a valid time. Use seconds (300), a duration (5m) or a date and time ({_example_datetime()})"
+            self.fail(text, param, ctx)
+        return super().convert(value, param, ctx)
+
+
+class FromNowType(_ParamType):
+    """A duration such as ``5m``, or a number of seconds. As in a call, that number may be negative."""
+
+    name = "duration"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """Return seconds."""
+        seconds = _seconds_from_now(value)
+        return DURATION.convert(value, param, ctx) if seconds is None else seconds
+
+
+def _seconds_from_now(value: Any) -> float | None:
+    """Return the seconds of a finite number or a duration, or None for anything else."""
+    with suppress(ValueError):
+        seconds = seconds_of(value) if str(value).strip()[-1:].isalpha() else float(value)
+        if math.isfinite(seconds):
+            return seconds
+    return None
 
 
 class DurationType(_ParamType):
@@ -176,11 +195,12 @@ class SinceType(_ParamType):
 
 
 def parse_datetime(text: str) -> datetime | None:
-    """Parse ISO 8601 text into an aware datetime (local time by default). Return None if it is invalid."""
+    """Parse ISO 8601 text into a datetime in UTC, or a naive one if it has no zone. Return None if it is invalid."""
     # Python 3.10 does not accept the Z suffix.
     plain = f"{text[:-1]}+00:00" if text[-1:] in {"Z", "z"} else text
     try:
-        return datetime.fromisoformat(plain).astimezone()
+        moment = datetime.fromisoformat(plain)
+        return moment if moment.tzinfo is None else moment.astimezone(timezone.utc)
     except (ValueError, OverflowError):
         return None
 
@@ -275,6 +295,7 @@ JSON_OBJECT = JsonType(dict, "-k '{\"x\": 2}'")
 DATETIME = DateTimeType()
 SECONDS_OR_DATETIME = SecondsOrDateTimeType()
 DURATION = DurationType()
+FROM_NOW = FromNowType()
 SINCE = SinceType()
 NAME = NameType()
 NAMES = NameListType()

@@ -428,8 +428,8 @@ def test_a_due_time_at_the_end_of_the_year_9999_is_shown(celeriac: Program, work
     never = "9999-12-31T23:59:59.999999+00:00"
     shown = "9999-12-31T23:59:59+00:00"
     worker("-c", "1", "-n", "w@h")
-    assert run("call", "proj.add", "-a", "[1, 2]", "--eta", never).returncode == 2
-    task_id = run("call", "proj.add", "-a", "[1, 2]", "--eta", never, zone="UTC").stdout.strip()
+    assert run("call", "proj.add", "-a", "[1, 2]", "--eta", never.replace("+00", "-01")).returncode == 2
+    task_id = run("call", "proj.add", "-a", "[1, 2]", "--eta", never).stdout.strip()
     assert [one["due"] for one in data(run("queues", "peek", "celery", "--json"))] == [shown]
     assert shown in run("why", task_id).stdout
     assert run("schedule", "add", "never", "proj.add", "-a", "[1, 2]", "--at", never, zone="UTC").returncode == 0

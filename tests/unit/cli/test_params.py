@@ -45,15 +45,13 @@ def test_arguments_by_name_are_an_object():
 def test_a_datetime_argument_always_gets_a_time_zone():
     assert convert(params.DATETIME, "2030-01-01T08:00:00Z") == datetime(2030, 1, 1, 8, tzinfo=timezone.utc)
     assert convert(params.DATETIME, "2030-01-01T08:00:00+02:00") == datetime(2030, 1, 1, 6, tzinfo=timezone.utc)
-    local = convert(params.DATETIME, "2030-01-01T08:00:00")
-    assert isinstance(local, datetime)
-    assert local.utcoffset() is not None
-    assert local.replace(tzinfo=None) == datetime(2030, 1, 1, 8)  # noqa: DTZ001 - the local reading
+    with pytest.raises(click.BadParameter, match="has no time zone"):
+        convert(params.DATETIME, "2030-01-01T08:00:00")
 
 
 def test_expires_is_seconds_or_a_moment():
     assert convert(params.SECONDS_OR_DATETIME, "90.5") == pytest.approx(90.5)
-    assert isinstance(convert(params.SECONDS_OR_DATETIME, "2030-01-01"), datetime)
+    assert isinstance(convert(params.SECONDS_OR_DATETIME, "2030-01-01T00:00Z"), datetime)
     for text in ("soon", "inf", "nan"):
         with pytest.raises(click.BadParameter, match="seconds"):
             convert(params.SECONDS_OR_DATETIME, text)

@@ -86,7 +86,7 @@ EFFECTS: dict[str, dict[str, Effect]] = {
     "celery.call": {
         "--args": Effect("[4711]", "4711"),
         "--countdown": Effect("60", '"eta":"2'),
-        "--eta": Effect("2099-01-01T00:00:00", '"eta":"2099'),
+        "--eta": Effect("2099-01-01T00:00:00Z", '"eta":"2099'),
         "--exchange": Effect("bazaar", "bazaar", "--routing-key daily"),
         "--expires": Effect("60", '"expires":"2'),
         "--kwargs": Effect('{"number":4711}', "4711"),

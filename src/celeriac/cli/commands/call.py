@@ -27,8 +27,8 @@ _EPILOG = """
 Examples:
   celeriac -A proj call proj.add -a '[2, 3]'              print the task id
   celeriac -A proj call proj.add -a '[2, 3]' --wait 10    also print the result
-  celeriac -A proj call proj.mail -k '{"to": "x@y.z"}' --countdown 60
-  celeriac -A proj call proj.mail --eta 2030-01-01T08:00:00 --expires 3600
+  celeriac -A proj call proj.mail -k '{"to": "x@y.z"}' --countdown 5m
+  celeriac -A proj call proj.mail --eta 2030-01-01T08:00:00Z --expires 2030-01-01T09:00:00Z
 
 \b
 Exit code with --wait: 0 success, 1 the task failed, 75 no result in time.
@@ -56,10 +56,15 @@ class _SendOptions(Struct, frozen=True):
 @click.option("--queue", type=cli_params.NAME, metavar="NAME", help="Queue to send the task to.")
 @click.option("--exchange", metavar="NAME", help="Exchange to publish to; use with --routing-key.")
 @click.option("--routing-key", metavar="KEY", help="Routing key for the exchange.")
-@click.option("--countdown", type=float, metavar="SECONDS", help="Delay the task by this many seconds.")
-@click.option("--eta", type=cli_params.DATETIME, metavar="TIME", help="Earliest start time: 2030-01-01T08:00:00Z")
+@click.option("--countdown", type=cli_params.FROM_NOW, metavar="DURATION", help="Delay the task: 30s, 5m, or seconds.")
 @click.option(
-    "--expires", type=cli_params.SECONDS_OR_DATETIME, metavar="TIME", help="Expiry time, or seconds from now."
+    "--eta", type=cli_params.DATETIME, metavar="TIME", help="Earliest start, with its zone: 2030-01-01T08:00:00Z"
+)
+@click.option(
+    "--expires",
+    type=cli_params.SECONDS_OR_DATETIME,
+    metavar="TIME",
+    help="Expiry time with its zone, or from now: 1h, or seconds.",
 )
 @click.option("--priority", type=cli_params.PRIORITY, metavar="P", help="high, normal, low, or a number.")
 @click.option("--serializer", metavar="NAME", help="Serializer to use; workers must accept it. [default: the task's]")
