@@ -95,7 +95,21 @@ def read_selection(ids: Sequence[str], wanted: F, options: str, *, everything: b
 
 def read_ids(arguments: Sequence[str]) -> list[str]:
     """Return the ids on a command line, where ``-`` stands for those on standard input."""
-    return [each for argument in arguments for each in (sys.stdin.read().split() if argument == "-" else [argument])]
+    return [each for argument in arguments for each in (_ids_on_stdin() if argument == "-" else [argument])]
+
+
+def _ids_on_stdin() -> list[str]:
+    """Return the words on standard input, which is UTF-8 with or without a byte order mark."""
+    text = click.open_file("-", encoding="utf-8-sig", errors="replace").read()
+
+    # UTF-16 has a zero byte in each ASCII character, which is valid UTF-8.
+    if "\N{REPLACEMENT CHARACTER}" in text or "\0" in text:
+        raise CommandError(
+            "The ids on standard input are not UTF-8 text.",
+            "Save them as UTF-8. For a file in UTF-16, which Windows calls Unicode, run: iconv -f UTF-16 -t UTF-8 FILE",
+            EXIT_USAGE,
+        )
+    return str(text).split()
 
 
 def run_bulk(action: BulkAction, words: BulkWords, bulk: BulkOptions, *, must_confirm: bool = True) -> int:
