@@ -278,6 +278,7 @@ def expiry(ttl_s: float | None) -> Any:
 
 _CAUSES_MAX = 10
 _MYSQL_DEADLOCK = 1213
+_MYSQL_DUPLICATE_KEY = 1062
 _MYSQL_COMMIT_FAILED = 1180
 _STORAGE_ENGINE_DEADLOCK = re.compile(r"\b149\b")
 """In the text of a failed commit, the number by which Group Replication reports a conflict."""
@@ -395,6 +396,11 @@ def translate(exc: Exception, where: str) -> Exception:
     code = _code(exc)
     text = str(error).strip().partition("\n")[0][:300]
 
+    if code == _MYSQL_DUPLICATE_KEY:
+        return StoreRejected(
+            f"{where} refuses a value: {text}; use ids that differ in more than final spaces and, "
+            "in a table that Celery has created, in more than case and accents"
+        )
     if code in _TOO_LARGE or isinstance(exc, (sa_exc.DataError, sa_exc.IntegrityError, ValueError)):
         return StoreRejected(f"{where} refuses a value: {text}; store less, or enlarge the column that it names")
     for codes, fix in _TRANSIENT_FIXES:

@@ -151,6 +151,21 @@ def test_a_result_too_large_for_celerys_column_becomes_a_failure(mariadb_server,
     assert isinstance(app.AsyncResult("a").result, BackendRejected)
 
 
+@pytest.mark.parametrize(("is_celerys_table", "other_id"), [(False, "order "), (True, "ORDER"), (True, "ordér")])
+def test_ids_that_mariadb_takes_for_equal_are_refused_with_that_reason(
+    mariadb_server, make_app, is_celerys_table, other_id
+):
+    url = "db+" + mariadb_server.new_database()
+    if is_celerys_table:
+        create_old_table(url)
+    app = make_app(backend=url)
+    app.backend.store_result("order", 1, "SUCCESS")
+
+    with pytest.raises(BackendRejected, match=r"Duplicate entry.*use ids that differ in more than final spaces"):
+        app.backend.store_result(other_id, 2, "SUCCESS")
+    assert app.AsyncResult("order").result == 1
+
+
 def test_the_database_settings_apply(postgres_server, make_app):
     url, engines = postgres_server.new_database(), []
     sql(url, "CREATE SCHEMA jobs")
