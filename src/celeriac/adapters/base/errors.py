@@ -13,11 +13,13 @@ from celeriac._core.model.errors import (
     BrokerMisconfigured,
     BrokerRejected,
     BrokerUnavailable,
+    CeleriacError,
     DiskFull,
     LoginRefused,
     MissingDependency,
     RightMissing,
 )
+from celeriac._core.model.stores.unknown_errors import mark_unknown
 
 
 class StoreUnavailable(BrokerUnavailable, BackendUnavailable):
@@ -64,6 +66,21 @@ class TlsError(StoreMisconfigured, StoreUnavailable):
 
     It is also an outage, because a certificate can expire and be renewed while workers run, and no task may fail for that.
     """
+
+
+class CredentialsMissing(StoreMisconfigured, StoreUnavailable):
+    """A cloud's library has found no credentials, or could not renew them.
+
+    It is also an outage, because a metadata service may be late in handing them out, and no task may fail for that.
+    """
+
+
+def classified_error(kind: type[CeleriacError], text: str) -> CeleriacError:
+    """Return the error for an answer that an adapter has classified as `kind`.
+
+    Adapters choose a plain StoreUnavailable for all that they do not recognize, so that class is marked as unknown.
+    """
+    return mark_unknown(kind(text)) if kind is StoreUnavailable else kind(text)
 
 
 STORE_ERRORS = (StoreUnavailable, StoreRejected, StoreMisconfigured)

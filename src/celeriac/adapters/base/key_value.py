@@ -20,6 +20,7 @@ from urllib.parse import quote, unquote
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import AtomicKvStore, Backend, ChordStore, KvStore, StateBackend
 from celeriac._core.model.states import FAILURE, READY_STATES, SUCCESS
+from celeriac._core.model.stores.unknown_errors import mark_unknown
 from celeriac._core.wire.records import SAVED_GROUP
 from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.adapters.base.adapter import BaseAdapter
@@ -210,7 +211,7 @@ class AtomicKeyValueBackend(KeyValueBackend, StateBackend):
                     return True
                 if attempt:
                     time.sleep(random.uniform(0, min(_SWAP_PAUSE_S_MAX, attempt / 1000)))
-        raise StoreUnavailable(f"{key} changed {_SWAPS_MAX} times while it was being written")
+        raise mark_unknown(StoreUnavailable(f"{key} was not written: its condition failed {_SWAPS_MAX} times"))
 
     def _saved_group(self, group_id: str) -> bytes | None:
         (record,) = self.read([SAVED_GROUP + group_id])

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.ports import AtomicKvStore, ChordStore, KvStore
 from celeriac._core.model.states import FAILURE
+from celeriac._core.model.stores.unknown_errors import mark_unknown
 from celeriac._core.model.workflows.chords import SEALED, SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.runtime.updates import Write, update_key
 from celeriac._core.wire.chords import decode_saved_group
@@ -30,6 +31,7 @@ from celeriac._core.wire.result_formats import ResultFormats
 from celeriac.adapters.base.chords import header_sort_key, results_ttl_s
 from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
 
+CHORD_PREFIX = "chord:"
 _SWAPS_MAX = 1000
 _EARLY_PART_S = 30 * 86400.0
 """The lifetime of a chord that a Celery client began, as for our own chords."""
@@ -77,7 +79,7 @@ def _failure(task_id: str, reason: str) -> bytes:
 
 def _key(group_id: str, kind: str, name: object = "") -> str:
     """Return a key such as ``chord:4:7f3a:slot:0``, where 4 is the length of the group id."""
-    return f"chord:{len(group_id)}:{group_id}:{kind}:{name}"
+    return f"{CHORD_PREFIX}{len(group_id)}:{group_id}:{kind}:{name}"
 
 
 def _until(expires_s: float | None) -> float:
@@ -256,7 +258,7 @@ class CountedChords(ChordStore):
 
             # Another task has this slot, so the next round tries a later one.
             kv.compare_and_set(key, stored, _encode(replace(result, slot=max(result.slot + 1, free))), ttl_s)
-        raise StoreUnavailable(f"task {part.task_id} found no free slot in chord {group_id}")
+        raise mark_unknown(StoreUnavailable(f"task {part.task_id} found no free slot in chord {group_id}"))
 
     def _change(self, group_id: str, change: Callable[[_Chord], _Chord]) -> _Chord:
         """Apply `change` atomically to a chord that is not complete, and return the chord."""

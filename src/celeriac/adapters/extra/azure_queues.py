@@ -29,7 +29,7 @@ from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Depth
 from celeriac._core.model.stores.urls import netloc, parse_url
 from celeriac._core.runtime.batches import batched
-from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured
 from celeriac.adapters.simple.azure_clients import REQUEST_LOGGER, classify, find_identity
 from celeriac.adapters.simple.broker import SimpleBroker
 from celeriac.adapters.simple.dead_letters import DEAD_QUEUE
@@ -118,7 +118,9 @@ class AzureQueuesBroker(SimpleBroker):
         self._service.close()
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
-        return classify(exc)
+        kind = classify(exc)
+        # A SAS token for one queue is refused as a login by all others, so the base class has to tell the two apart.
+        return StoreMisconfigured if kind is StoreLoginRefused else kind
 
     def _was_not_sent(self, exc: BaseException) -> bool:
         status = getattr(exc, "status_code", None)

@@ -23,9 +23,10 @@ from urllib.parse import quote
 import elastic_transport  # pyright: ignore[reportMissingImports]
 
 from celeriac._core.model.stores.facts import BackendFacts
+from celeriac._core.model.stores.unknown_errors import mark_unknown
 from celeriac._core.model.stores.urls import parse_url
 from celeriac._core.runtime.batches import batched
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, classified_error
 from celeriac.adapters.base.key_value import KV_PREFIX, AtomicKeyValueBackend, Stored
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.simple.endpoint import HttpEndpoint, basic_authorization
@@ -109,7 +110,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
         meta, answer = self._transport.perform_request(method, path, body=body, headers=headers, **options)
         if meta.status >= 300 and meta.status not in allow:
             reason = f"status {meta.status}: {str(answer)[:300]}"
-            raise error_of_status(meta.status)(f"{method} {self._endpoint.origin}{path}: {reason}")
+            raise classified_error(error_of_status(meta.status), f"{method} {self._endpoint.origin}{path}: {reason}")
         return answer
 
     def _path(self, key: str) -> str:
@@ -178,7 +179,7 @@ def _as_object(text: str) -> dict[str, Any] | None:
 def _stored(found: Mapping[str, Any]) -> Stored | None:
     error = found.get("error")
     if error and error["type"] != "index_not_found_exception":
-        raise StoreUnavailable(f"cannot read {found.get('_id')}: {error['type']}: {error.get('reason')}")
+        raise mark_unknown(StoreUnavailable(f"cannot read {found.get('_id')}: {error['type']}: {error.get('reason')}"))
     if not found.get("found"):
         return None
 

@@ -15,7 +15,7 @@ from google.cloud.storage.retry import DEFAULT_RETRY  # pyright: ignore[reportMi
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.stores.facts import BackendFacts
 from celeriac._core.model.stores.urls import parse_url
-from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.errors import CredentialsMissing, StoreMisconfigured
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.simple.http_pools import close_pools
 from celeriac.adapters.simple.stored_fields import error_of_status, expiry_fields, expiry_of
@@ -64,7 +64,7 @@ class GcsBackend(AtomicKeyValueBackend):
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         is_login = isinstance(exc, (DefaultCredentialsError, RefreshError))
-        return StoreMisconfigured if is_login else error_of_status(getattr(exc, "code", None))
+        return CredentialsMissing if is_login else error_of_status(getattr(exc, "code", None))
 
     def _get(self, key: str) -> Stored | None:
         while (blob := self._bucket.get_blob(key, **self._limits)) is not None:

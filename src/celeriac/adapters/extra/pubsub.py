@@ -35,7 +35,7 @@ from celeriac._core.model.stores.entities import Entities
 from celeriac._core.model.stores.urls import mask_url, parse_url
 from celeriac._core.runtime.batches import batched, batched_by_size
 from celeriac._core.wire.envelope import decode_envelope
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.errors import CredentialsMissing, StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.options import parse_flag, parse_seconds_option
 from celeriac.adapters.simple.dead_letters import DEAD_QUEUE, PARKED_QUEUE
 from celeriac.adapters.simple.long_polls import LongPollBroker
@@ -174,7 +174,7 @@ class PubSubBroker(LongPollBroker):
             self._subscriptions = {}  # one was deleted, so the retry creates it
             return StoreUnavailable
         if isinstance(exc, DefaultCredentialsError):
-            return StoreMisconfigured
+            return CredentialsMissing
         if isinstance(exc, exceptions.GoogleAPICallError):
             return error_of_status(getattr(exc, "code", None))
         return StoreUnavailable

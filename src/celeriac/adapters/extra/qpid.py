@@ -11,6 +11,7 @@ makes the server send what it has and use up the rest of the credit. A *delivery
 
 from __future__ import annotations
 
+import copy
 import itertools
 import socket
 import ssl
@@ -25,9 +26,16 @@ from urllib.parse import quote
 
 import proton  # pyright: ignore[reportMissingImports]
 
+from celeriac._core.model.stores.unknown_errors import mark_unknown
 from celeriac._core.model.stores.urls import Url, parse_urls
 from celeriac._core.system.sockets import wait_readable
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.errors import (
+    STORE_ERRORS,
+    StoreMisconfigured,
+    StoreRejected,
+    StoreUnavailable,
+    classified_error,
+)
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
 from celeriac.adapters.simple.connection_broker import ConnectionBroker
@@ -57,8 +65,9 @@ _ERRORS = {
 
 def _error(condition: Any, what: str) -> Exception:
     if condition is None:
-        return StoreUnavailable(f"the AMQP 1.0 server ended {what}")
-    return _ERRORS.get(condition.name, StoreUnavailable)(f"{what} failed: {condition.description} ({condition.name})")
+        return mark_unknown(StoreUnavailable(f"the AMQP 1.0 server ended {what}"))
+    kind = _ERRORS.get(condition.name, StoreUnavailable)
+    return classified_error(kind, f"{what} failed: {condition.description} ({condition.name})")
 
 
 class _Connection:
@@ -186,7 +195,7 @@ class _Connection:
         if self.error is None and not is_done():
             self._fail(StoreUnavailable(f"no answer within {self._timeout_s:g} s (broker_connection_timeout)"))
         if self.error is not None:
-            raise type(self.error)(*self.error.args)
+            raise copy.copy(self.error)
 
     @contextmanager
     def _using(self) -> Iterator[None]:
@@ -234,7 +243,8 @@ class _Connection:
         for each in sent:
             each.settle()
         if refused:
-            raise StoreUnavailable(f"{link.target.address} did not accept a message ({refused[0]}); it may be full")
+            text = f"{link.target.address} did not accept a message ({refused[0]}); it may be full"
+            raise mark_unknown(StoreUnavailable(text))
 
     def receive(self, queue: str, limit: int, wait_s: float) -> Sequence[Received]:
         with self._changed:

@@ -36,13 +36,14 @@ from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.marks.attempts import Cause, after
 from celeriac._core.model.message import Bury, Depth, Receipt, Requeue
 from celeriac._core.model.stores.requirements import BrokerUsage, Requirements, Resource
+from celeriac._core.model.stores.unknown_errors import mark_unknown
 from celeriac._core.model.stores.urls import netloc, parse_url
 from celeriac._core.runtime.batches import batched_by_size
 from celeriac._core.wire.envelope import Envelope
 from celeriac.adapters.base.errors import QueueDenied, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.state_failures import QueueAddresses
 from celeriac.adapters.base.tls import parse_tls_options
-from celeriac.adapters.simple.aws import classify, error_code, make_session
+from celeriac.adapters.simple.aws import CREDENTIAL_ERRORS, classify, error_code, make_session
 from celeriac.adapters.simple.broker import HOLD_S_MAX
 from celeriac.adapters.simple.dead_letters import DEAD_QUEUE, PARKED_QUEUE
 from celeriac.adapters.simple.long_polls import LongPollBroker
@@ -165,6 +166,8 @@ class SqsBroker(LongPollBroker):
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         if _NO_QUEUE.search(error_code(exc)):
             self._urls.clear()  # it was deleted, so the retry creates it
+        if isinstance(exc, exceptions.NoCredentialsError):
+            self._clients = {}  # a client looks for credentials only when it is created
         if "AccessDenied" in error_code(exc) and cast("Any", exc).operation_name in _DENIABLE:
             return QueueDenied
         return classify(exc)
@@ -173,7 +176,8 @@ class SqsBroker(LongPollBroker):
         if isinstance(exc, exceptions.ClientError):  # such as throttling, or a queue that was deleted
             response = cast("Any", exc).response
             return bool(response["ResponseMetadata"]["HTTPStatusCode"] < HTTPStatus.INTERNAL_SERVER_ERROR)
-        return isinstance(exc, (_EntryFailed, exceptions.EndpointConnectionError, exceptions.ConnectTimeoutError))
+        not_connected = (exceptions.EndpointConnectionError, exceptions.ConnectTimeoutError)
+        return isinstance(exc, (_EntryFailed, *not_connected, *CREDENTIAL_ERRORS))
 
     def notices(self) -> Sequence[str]:
         """Return the notices to log when a worker starts."""
@@ -507,7 +511,7 @@ class SqsBroker(LongPollBroker):
             reply = getattr(self._client(queue), method)(QueueUrl=self._url(queue), Entries=batch)
             for failed in reply.get("Failed", ()):
                 if not failed["SenderFault"]:
-                    raise StoreUnavailable(f"SQS failed on a message of {queue!r}: {failed['Code']}")
+                    raise mark_unknown(StoreUnavailable(f"SQS failed on a message of {queue!r}: {failed['Code']}"))
                 lost.append(batch[int(failed["Id"])]["ReceiptHandle"])
         return lost
 
@@ -552,7 +556,9 @@ def _error_of_entries(queue: str, failures: Sequence[Mapping[str, Any]]) -> Cele
     passing = [failure for failure in failures if not failure["SenderFault"] or "Throttl" in failure["Code"]]
     failure = (passing or failures)[0]
     text = f"SQS refused a message for {queue!r}: {failure['Code']}: {failure.get('Message', '')}"
-    return _EntryFailed(text) if passing else StoreRejected(text)
+    if not passing:
+        return StoreRejected(text)
+    return _EntryFailed(text) if "Throttl" in failure["Code"] else mark_unknown(_EntryFailed(text))
 
 
 def _batches(entries: Sequence[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:

@@ -11,6 +11,7 @@ the messages of a queue without claiming them.
 
 from __future__ import annotations
 
+import copy
 import itertools
 import math
 import socket
@@ -27,7 +28,7 @@ import stomp  # pyright: ignore[reportMissingImports]
 
 from celeriac._core.model.stores.urls import Url, parse_urls
 from celeriac._core.system.sockets import pack_timeout
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable, classified_error
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.tls import FILE_NAMES, TlsOptions, parse_tls_options
 from celeriac.adapters.simple.connection_broker import ConnectionBroker
@@ -189,7 +190,8 @@ class _Connection:
     def on_error(self, frame: Any) -> None:
         text = frame.headers.get("message", "")
         is_refused = "password is invalid" in text or "not authorized" in text
-        self._fail((StoreMisconfigured if is_refused else StoreUnavailable)(f"ActiveMQ reported an error: {text}"))
+        kind = StoreMisconfigured if is_refused else StoreUnavailable
+        self._fail(classified_error(kind, f"ActiveMQ reported an error: {text}"))
 
     def on_receipt(self, frame: Any) -> None:
         with self._changed:
@@ -233,7 +235,7 @@ class _Connection:
             StoreUnavailable(f"ActiveMQ did not answer within {self._timeout_s:g} s (broker_connection_timeout)")
         )
         assert self.error is not None
-        raise type(self.error)(*self.error.args)
+        raise copy.copy(self.error)
 
     def _wait_for(self, answer: str) -> None:
         """Wait for the receipt with the id `answer`."""

@@ -12,6 +12,7 @@ from botocore.config import Config  # pyright: ignore[reportMissingImports]
 
 from celeriac._core.model.errors import CeleriacError
 from celeriac.adapters.base.errors import (
+    CredentialsMissing,
     StoreDenied,
     StoreMisconfigured,
     StoreRejected,
@@ -28,6 +29,12 @@ _REJECTED = re.compile(
     r"|InvalidParameterValue|InvalidMessageContents|BatchRequestTooLong|MissingParameter"
 )
 _THROTTLED = re.compile(r"Throttl|ProvisionedThroughputExceeded|RequestLimitExceeded|SlowDown")
+CREDENTIAL_ERRORS = (
+    exceptions.NoCredentialsError,
+    exceptions.CredentialRetrievalError,
+    exceptions.MetadataRetrievalError,
+)
+"""boto3 raises these before it sends a request."""
 _LOADER = loaders.create_loader()
 """Caches the descriptions of the services. Parsing them takes most of the time of creating a client."""
 
@@ -55,8 +62,10 @@ def classify(exc: Exception) -> type[CeleriacError]:
     """Return the store error for an exception of boto3."""
     if "AccessDenied" in error_code(exc):
         return StoreDenied
+    if isinstance(exc, CREDENTIAL_ERRORS):
+        return CredentialsMissing
 
-    incomplete = (exceptions.NoCredentialsError, exceptions.PartialCredentialsError, exceptions.NoRegionError)
+    incomplete = (exceptions.PartialCredentialsError, exceptions.NoRegionError)
     if isinstance(exc, (*incomplete, exceptions.ParamValidationError)) or _MISCONFIGURED.search(error_code(exc)):
         return StoreMisconfigured
     if _THROTTLED.search(error_code(exc)):

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import importlib
 import logging
+from http import HTTPStatus
 from typing import Any
 
 from azure.core import exceptions  # pyright: ignore[reportMissingImports]
 
 from celeriac._core.model.errors import CeleriacError
-from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.errors import CredentialsMissing, StoreLoginRefused
 from celeriac.adapters.simple.stored_fields import error_of_status
 
 _IDENTITIES = {name.lower(): name for name in ("DefaultAzureCredential", "ManagedIdentityCredential")}
@@ -30,5 +31,9 @@ def find_identity(name: str) -> Any:
 
 def classify(exc: Exception) -> type[CeleriacError]:
     """Classify an exception of an Azure client."""
-    is_login = isinstance(exc, exceptions.ClientAuthenticationError)
-    return StoreMisconfigured if is_login else error_of_status(getattr(exc, "status_code", None))
+    status = getattr(exc, "status_code", None)
+    if not isinstance(exc, exceptions.ClientAuthenticationError):
+        return error_of_status(status)
+
+    # The class stands both for the service's refusal of a login, and for an identity that has got no token.
+    return StoreLoginRefused if status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN} else CredentialsMissing

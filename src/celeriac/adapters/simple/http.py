@@ -12,6 +12,7 @@ from urllib.request import getproxies, proxy_bypass
 
 import httpx  # pyright: ignore[reportMissingImports]
 
+from celeriac.adapters.base.errors import classified_error
 from celeriac.adapters.base.tls import TlsOptions
 from celeriac.adapters.simple.stored_fields import error_of_status
 
@@ -84,5 +85,5 @@ class HttpClient:
             answer.read()
         if not answer.is_success and answer.status_code not in allow:
             reason = f"status {answer.status_code}: {answer.text[:300].strip()}"
-            raise error_of_status(answer.status_code)(f"{method} {self._base}{path}: {reason}")
+            raise classified_error(error_of_status(answer.status_code), f"{method} {self._base}{path}: {reason}")
         return answer

@@ -18,6 +18,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
+from celeriac._core.model.stores.unknown_errors import mark_unknown
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.extra.couchdb.backend import CouchBackend
@@ -152,7 +153,8 @@ class CouchBroker(DocumentBroker):
             handles = [handle for handle, is_saved in zip(held, saved, strict=True) if not is_saved]
             if not handles:
                 return lost
-        raise StoreUnavailable(f"{self._database.url}: a message changed {_CONFLICTS_MAX} times while it was written")
+        text = f"{self._database.url}: a message changed {_CONFLICTS_MAX} times while it was written"
+        raise mark_unknown(StoreUnavailable(text))
 
     def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
         return self._change(handles, lambda each: deletion(each["_id"], each["_rev"]))

@@ -6,9 +6,10 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 from urllib.parse import quote
 
+from celeriac._core.model.stores.unknown_errors import mark_unknown
 from celeriac._core.model.stores.urls import parse_url
 from celeriac._core.runtime.batches import batched
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, classified_error
 from celeriac.adapters.simple.endpoint import HttpEndpoint, basic_authorization
 from celeriac.adapters.simple.http import HttpClient
 
@@ -53,7 +54,7 @@ class CouchDatabase:
             query = {"keys": some, "include_docs": True}
             for row in self.request("POST", "/_all_docs", json=query).json()["rows"]:
                 if row.get("error", "not_found") != "not_found":
-                    raise StoreUnavailable(f"{self.url}: cannot read {row['key']}: {row['error']}")
+                    raise mark_unknown(StoreUnavailable(f"{self.url}: cannot read {row['key']}: {row['error']}"))
                 found.append(row.get("doc"))
         return found
 
@@ -65,7 +66,9 @@ class CouchDatabase:
                 error = row.get("error")
                 if error not in {None, "conflict"}:
                     kind = StoreMisconfigured if error in {"forbidden", "unauthorized"} else StoreUnavailable
-                    raise kind(f"{self.url}: cannot write {row.get('id')}: {error}: {row.get('reason')}")
+                    raise classified_error(
+                        kind, f"{self.url}: cannot write {row.get('id')}: {error}: {row.get('reason')}"
+                    )
                 saved.append(error is None)
         return saved
 
