@@ -182,3 +182,47 @@ def test_delay_and_get_keep_their_timeouts_on_a_silent_server():
                     call()
                 assert time.monotonic() - began < limit_s(seconds)
             assert not caught.value.maybe_sent  # the last one never had a connection
+
+
+@pytest.mark.parametrize("kind", [MongoBroker, MongoBackend])
+def test_an_index_that_waits_for_a_member_holds_up_no_process_and_is_finished_later(replicas, kind):
+    url, (primary, secondary) = replicas
+    collection = primary.tasks["messages" if kind is MongoBroker else "celery_taskmeta"]
+    eventually(lambda: primary.admin.command("hello")["isWritablePrimary"], 60)
+    collection.insert_one({"_id": "from Celery"})
+
+    with fail_point(secondary, "stopReplProducer"):
+        for _ in range(2):  # the first begins the build, and disconnects
+            with closing(kind(f"{url}&w=1", {"connect_timeout_s": 60})) as store:
+                began = time.monotonic()
+                store.open()
+                assert time.monotonic() - began < limit_s(3)
+                eventually(lambda: len(list(collection.list_indexes())) > 1)
+                (notice,) = store.notices()
+                assert f"{collection.name}(" in notice
+                assert "still being built" in notice
+
+    def has_finished():
+        listed = primary.tasks.command("listIndexes", collection.name, includeBuildUUIDs=True)["cursor"]["firstBatch"]
+        return ["key" in each for each in listed] == [True] * (3 if kind is MongoBroker else 2)
+
+    eventually(has_finished, 60)
+
+
+def test_a_refused_index_is_one_warning_and_leaves_expired_results_to_the_cleanup():
+    SYSTEM.require()
+    with catalog.private("mongodb", TEST_COMMANDS) as (_, port), connected(port) as root:
+        with (
+            fail_point(root, "failCommand", failCommands=["createIndexes"], errorCode=2),
+            closing(MongoBackend(f"mongodb://127.0.0.1:{port}/tasks", {})) as store,
+        ):
+            store.open()
+            store.write([Record("short", "SUCCESS", b"{}", 0.01), Record("kept", "SUCCESS", b"{}", 3600)])
+            store.kv.set("short", b"1", 0.01)
+            eventually(lambda: store.read(["short"]) == store.kv.get_many(["short"]) == [None])
+            (notice,) = store.notices()
+            assert "celery.backend_cleanup" in notice
+
+            store.cleanup()
+        assert root.tasks.celery_taskmeta.distinct("_id") == ["kept"]
+        assert not root.tasks.celeriac_kv.count_documents({})

@@ -26,13 +26,13 @@ from celeriac.adapters.extra.mongodb.client import (
     classify,
     connect,
     disconnect,
-    ensure_index,
     hosts_of,
     journaled,
     open_collection,
     tls_arguments,
 )
 from celeriac.adapters.extra.mongodb.documents import expiry, to_document, to_record
+from celeriac.adapters.extra.mongodb.indexes import Index, IndexBuilder
 
 _DUPLICATE_KEY = 11000
 
@@ -60,6 +60,7 @@ class MongoBackend(AtomicKeyValueBackend):
         self._tasks: Any = None
         self._groups: Any = None
         self._kv: Any = None
+        self._indexes = IndexBuilder()
         self.facts = BackendFacts(
             "mongodb",
             shared=True,
@@ -76,8 +77,7 @@ class MongoBackend(AtomicKeyValueBackend):
         try:
             collections = [journaled(open_collection(self._client, self._database, name)) for name in self._names]
             self._tasks, self._groups, self._kv = collections
-            for collection in collections:
-                ensure_index(collection, [("expires_at", 1)], expireAfterSeconds=0)
+            self._indexes.start([Index(each, [("expires_at", 1)], {"expireAfterSeconds": 0}) for each in collections])
         except Exception:
             self._disconnect()
             raise
@@ -87,6 +87,10 @@ class MongoBackend(AtomicKeyValueBackend):
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         return classify(exc)
+
+    def notices(self) -> Sequence[str]:
+        """Return a warning if an index for expiry is missing."""
+        return self._indexes.notices("expired results stay until the task celery.backend_cleanup deletes them")
 
     # ---------------------------------------------------------------- records
 
@@ -155,7 +159,11 @@ class MongoBackend(AtomicKeyValueBackend):
                 collection.delete_many(wanted)
 
     def cleanup(self) -> None:
-        """Delete the expired documents that Celery has written, which the TTL index does not cover."""
+        """Delete the expired documents that no TTL index covers: Celery's, and all if the server has no such index."""
+        with self._calling(), pymongo.timeout(BULK_S):
+            for collection in (self._tasks, self._groups, self._kv):
+                collection.delete_many({"expires_at": {"$lte": _now()}})
+
         if keep_s := self.options.get("result_expires_s"):
             oldest = datetime.fromtimestamp(time.time() - keep_s, timezone.utc)
             with self._calling(), pymongo.timeout(BULK_S):

@@ -32,12 +32,12 @@ from celeriac.adapters.extra.mongodb.client import (
     classify,
     connect,
     disconnect,
-    ensure_index,
     hosts_of,
     journaled,
     open_collection,
     tls_arguments,
 )
+from celeriac.adapters.extra.mongodb.indexes import Index, IndexBuilder
 from celeriac.adapters.simple.broker import SimpleBroker
 from celeriac.adapters.simple.documents import document_traits
 from celeriac.adapters.simple.queues import QueueItem, Received, confirming
@@ -59,6 +59,7 @@ class MongoBroker(SimpleBroker):
         self._arguments = tls_arguments(url, options)
         self._client: Any = None
         self._messages: Any = None
+        self._indexes = IndexBuilder()
 
         namespace = ""
         if options.get("state") is None:
@@ -74,8 +75,9 @@ class MongoBroker(SimpleBroker):
         self._client = connect(self.url, self.timeout_s, self._arguments)
         try:
             self._messages = open_collection(self._client, self._database, self._collection)
-            ensure_index(self._messages, [("queue", 1), ("due_at", 1), *_ORDER])
-            ensure_index(self._messages, [("home", 1), ("due_at", 1)], sparse=True)
+            of_ready = Index(self._messages, [("queue", 1), ("due_at", 1), *_ORDER], {})
+            of_later = Index(self._messages, [("home", 1), ("due_at", 1)], {"sparse": True})
+            self._indexes.start([of_ready, of_later])
         except Exception:
             self._disconnect()
             raise
@@ -85,6 +87,10 @@ class MongoBroker(SimpleBroker):
 
     def _translate(self, exc: Exception) -> type[CeleriacError]:
         return classify(exc)
+
+    def notices(self) -> Sequence[str]:
+        """Return the notices to log when a worker starts."""
+        return [*super().notices(), *self._indexes.notices("each poll reads all messages")]
 
     def _was_not_sent(self, exc: BaseException) -> bool:
         # If the driver finds no server for a retry, it raises the error of the first attempt.

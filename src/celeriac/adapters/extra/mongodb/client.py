@@ -24,7 +24,7 @@ from celeriac.adapters.base.tls import FILE_NAMES, parse_tls_options
 VALUE_BYTES_MAX = 15 * 1024 * 1024
 """A document has at most 16 MiB. The rest is left for the other fields."""
 BULK_S = 3600.0
-"""The time limit for requests that take longer on a larger collection, such as building an index."""
+"""The time limit for requests that take longer on a larger collection, such as a purge."""
 _HEARTBEAT_MS = 2000
 _OWN_TLS_OPTION = re.compile(r"tls[a-z]", re.IGNORECASE)
 _UNAUTHORIZED = 13
@@ -113,18 +113,6 @@ def journaled(collection: Any) -> Any:
     if collection.write_concern.document:
         return collection
     return collection.with_options(write_concern=pymongo.WriteConcern(j=True))
-
-
-def ensure_index(collection: Any, keys: list[tuple[str, int]], **options: Any) -> None:
-    """Create an index. A user who may only read the collection does without."""
-    # This read has the normal timeout. Without it, a server that does not answer would hold up the caller for `BULK_S`.
-    collection.find_one({"_id": ""})
-    try:
-        with pymongo.timeout(BULK_S):
-            collection.create_index(keys, **options)
-    except pymongo.errors.OperationFailure as exc:
-        if exc.code != _UNAUTHORIZED:
-            raise
 
 
 def classify(exc: Exception) -> type[CeleriacError]:
