@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from urllib.parse import quote
 
 from celeriac._core.model.stores.urls import parse_url
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, classified_error
 from celeriac.adapters.simple.endpoint import HttpEndpoint
 from celeriac.adapters.simple.http import HttpClient
 
@@ -68,6 +68,15 @@ class ConsulClient:
         done = self.transact([[operation("get", key)] for key in keys])
         return [None if pairs is None else pairs[key] for key, pairs in zip(keys, done, strict=True)]
 
+    def get_tree(self, prefix: str) -> dict[str, Pair]:
+        """Return all keys with a prefix."""
+        found = self._http.request("GET", f"kv/{quote(prefix)}?recurse&consistent", {404})
+        return {} if found.status_code == 404 else {each["Key"]: _pair(each) for each in found.json()}
+
+    def refuses(self, key: str) -> bool:
+        """Return whether the agent answers a read of this key as it does for an invalid name."""
+        return self._http.request("GET", f"kv/{quote(key)}", {400, 404, 500}).status_code in {400, 500}
+
     def put(self, key: str, value: bytes, **parameters: int) -> bool:
         """Store a value. Return False if the condition ``cas`` is given and does not hold."""
         return bool(self._http.request("PUT", f"kv/{quote(key)}", content=value, params=parameters).json())
@@ -113,7 +122,9 @@ def _conflicting(error: Mapping[str, Any]) -> int:
     reason = error["What"]
     if any(part in reason for part in _CONFLICTS):
         return int(error["OpIndex"])
-    raise (StoreMisconfigured if "Permission denied" in reason else StoreUnavailable)(f"Consul: {reason}")
+    raise classified_error(
+        StoreMisconfigured if "Permission denied" in reason else StoreUnavailable, f"Consul: {reason}"
+    )
 
 
 def _batches(groups: Sequence[Sequence[Operation]]) -> Iterator[list[int]]:
