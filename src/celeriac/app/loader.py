@@ -7,6 +7,7 @@ import importlib.util
 import os
 import sys
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from datetime import tzinfo
 from typing import Any
 
@@ -56,6 +57,24 @@ def setup_django() -> None:
         from celeriac.app.django import install  # imported lazily: it imports Django
 
         install()
+
+
+def register_django_tasks() -> None:
+    """Register the imported tasks of Django's task API, if one of its backends is Celeriac's.
+
+    A task may be defined for another backend, and be sent to ours with ``using(backend=...)``.
+    """
+    api = sys.modules.get("django.tasks") or sys.modules.get("django_tasks")
+    if api is None or not importlib.import_module("django.conf").settings.configured:
+        return
+
+    # Creating the backends imports the module of ours, also if the project names a subclass.
+    misconfigured = importlib.import_module("django.core.exceptions").ImproperlyConfigured
+    for alias in api.task_backends:
+        with suppress(misconfigured):  # Django reports it where that backend is used
+            api.task_backends[alias]
+    if (backend := sys.modules.get("celeriac.contrib.django.backend")) is not None:
+        backend.register_imported_tasks()
 
 
 def _django_apps() -> list[str]:

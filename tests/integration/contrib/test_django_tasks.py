@@ -49,6 +49,32 @@ def test_the_default_queue_replaces_that_of_the_definition(tmp_path):
         ]
 
 
+def test_priorities_are_ordered_in_steps_on_a_broker_with_ten_levels(tmp_path):
+    priorities = [-100, -50, -1, 0, 1, 50, 100]
+    with SampleProject(PROJECT, tmp_path) as site:
+        site.run("-c", f"from shop import job; [job.using(priority=each).enqueue() for each in {priorities}]")
+        site.start_worker("shop", "--prefetch-multiplier", "1")
+        assert runs(site, 7) == [str(each) for each in reversed(priorities)]
+
+
+def test_tasks_run_that_are_defined_for_another_backend_or_under_another_name_or_that_exit(tmp_path):
+    program = """
+import time
+from shop import double, leave, triple_later
+
+results = [double.using(backend="default").enqueue(21), triple_later.enqueue(5), leave.enqueue()]
+deadline = time.monotonic() + 30
+while not all(each.refresh() or each.is_finished for each in results) and time.monotonic() < deadline:
+    time.sleep(0.05)
+assert [each.status for each in results] == ["SUCCESSFUL", "SUCCESSFUL", "FAILED"], results
+assert [each.return_value for each in results[:2]] == [42, 15]
+"""
+    with SampleProject(PROJECT, tmp_path) as site:
+        site.start_worker("shop")
+        site.run("-c", program)
+        assert runs(site, 1) == ["FAILED builtins.SystemExit"]
+
+
 def test_the_stored_arguments_of_an_encrypted_task_are_encrypted(tmp_path):
     program = """
 from cryptography.fernet import Fernet

@@ -10,10 +10,13 @@ from __future__ import annotations
 
 import importlib
 import logging
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
+from functools import lru_cache
 from inspect import Parameter, Signature
+from types import ModuleType
 from typing import Any
 
 import django
@@ -26,6 +29,7 @@ from celeriac._core.model import states
 from celeriac._core.model.calls.introspection import signature_of
 from celeriac._core.model.errors import BackendError
 from celeriac._core.model.ids import random_id, with_checksum
+from celeriac._core.model.stores.priorities import LEVELS, NORMAL
 from celeriac._core.wire.sealing import seal, unseal
 from celeriac._core.wire.serialization.serializers import JSON
 from celeriac._settings.serializers import sealing_of
@@ -42,6 +46,8 @@ _signals = importlib.import_module(f"{_PACKAGE}.signals")
 _exceptions = importlib.import_module(f"{_PACKAGE}.exceptions")
 _normalize = import_string(f"{'django.utils.json' if django.VERSION[0] >= 6 else 'django_tasks.utils'}.normalize_json")
 _HEADER = "django_task"
+_OWN_NUMBERING = frozenset({"redis", "amqp"})
+"""The brokers on which the meaning of a numeric priority depends on the configuration."""
 _registered: dict[str, Any] = {}
 """Each Django task by its name, with the options of its definition. A copy from ``task.using()`` may have others."""
 
@@ -61,10 +67,7 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
     def validate_task(self, task: Any) -> None:
         """Check a task and register it with every app. Django calls this when the task is defined."""
         super().validate_task(task)
-        if task.module_path not in _registered:
-            _registered[task.module_path] = task
-            options: dict[str, Any] = {"typing": False, "ignore_result": False, "store_eager_result": True}
-            shared_task(name=task.module_path, bind=True, **options, **_routing(task))(_body(task))
+        _register(task)
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Send a task and return its `TaskResult`. Raises as `Task.apply_async` does."""
@@ -80,6 +83,9 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
         if task.run_after:
             options["eta"] = task.run_after.astimezone()
         app = get_current_app()
+        if task.priority and _has_levels(app):
+            options["priority"] = _level(task.priority)
+
         # The call asks for the default queue, but the task was defined with another. None would select that other
         # queue, so the default queue is named.
         if options["queue"] is None and _registered[task.module_path].queue_name != "default":
@@ -114,6 +120,39 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
         return result
 
 
+def _register(task: Any) -> None:
+    if task.module_path not in _registered:
+        _registered[task.module_path] = task
+        options: dict[str, Any] = {"typing": False, "ignore_result": False, "store_eager_result": True}
+        shared_task(name=task.module_path, bind=True, **options, **_routing(task))(_body(task))
+
+
+def register_imported_tasks() -> None:
+    """Register the Django tasks of all imported modules, whichever backend they are defined for."""
+    _search_modules(len(sys.modules))
+
+
+@lru_cache(maxsize=1)
+def _search_modules(_count: int) -> None:
+    """Do as `register_imported_tasks`. The argument makes the cache repeat the search only after further imports."""
+    for module in list(sys.modules.values()):
+        # `isinstance` and `vars` would load lazy objects and lazy modules.
+        if type(module) is ModuleType:
+            for value in list(vars(module).values()):
+                if _api.Task in type(value).__mro__:
+                    _register(value)
+
+
+def _defined(path: str) -> Any:
+    """Return the Django task with a name. Raises ImportError if its module has none."""
+    if path not in _registered:  # the reader of a result need not have imported it
+        importlib.import_module(path.rpartition(".")[0])
+        register_imported_tasks()
+    if path not in _registered:
+        raise ImportError(f"{path} is not a task in this process; import the module that makes it one")
+    return _registered[path]
+
+
 def _header(task: Any, backend: str) -> dict[str, Any]:
     """Return the fields of a `TaskResult` that the sender sets, except the arguments."""
     run_after = task.run_after.timestamp() if task.run_after else None
@@ -130,6 +169,21 @@ def _routing(task: Any) -> dict[str, Any]:
     elif task.priority < 0:
         priority = "low"
     return {"queue": None if task.queue_name == "default" else task.queue_name, "priority": priority}
+
+
+def _has_levels(app: AppLike) -> bool:
+    """Return whether calls go to a broker that orders them by the ten usual levels of priority."""
+    if app.conf["task_always_eager"]:
+        return False
+    facts = app._celeriac.producer.facts()
+    return facts.priorities == LEVELS and facts.name not in _OWN_NUMBERING
+
+
+def _level(priority: int) -> int:
+    """Return the level for a priority of Django other than 0: 6 to 9 in steps of 25, or 4 to 0 in steps of 20."""
+    if priority > 0:
+        return NORMAL + 1 + (int(priority) - 1) // 25
+    return NORMAL + int(priority) // 20
 
 
 def _body(task: Any) -> Callable[..., Any]:
@@ -162,7 +216,7 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
     header = (request.headers or {}).get(_HEADER)
     # A task that was sent by its name, as the scheduler does, has no header.
     fields = JSON.loads(header.encode()) if header else _header(defined, defined.backend)
-    fields |= {"args": args, "kwargs": kwargs}
+    fields |= {"path": self.name, "args": args, "kwargs": kwargs}  # a path from a message must never be imported
     fields |= {"started_at": now, "last_attempted_at": now, "worker_ids": [request.hostname]}
 
     try:
@@ -182,9 +236,12 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
     context = [_api.TaskContext(task_result=result)] if task.takes_context else []
     try:
         value = _normalize(task.call(*context, *args, **kwargs))
-    except Exception as exc:
-        _finish(result, timezone.now().timestamp(), error=exc, traceback=traceback.format_exc())
-        _signals.task_finished.send(sender, task_result=result)
+    except (Exception, SystemExit) as exc:
+        # A worker that stops interrupts its tasks with subclasses of SystemExit, and those tasks run again.
+        has_failed = isinstance(exc, Exception) or type(exc) is SystemExit
+        if has_failed:
+            _finish(result, timezone.now().timestamp(), error=exc, traceback=traceback.format_exc())
+            _signals.task_finished.send(sender, task_result=result)
         raise
 
     _finish(result, timezone.now().timestamp(), value=value)
@@ -234,7 +291,7 @@ def _result(task_id: str, fields: Mapping[str, Any], task: Any = None) -> Any:
     """Return the `TaskResult` of a task that has not finished."""
     options = {"priority": fields["priority"], "queue_name": fields["queue"], "backend": fields["backend"]}
     return _api.TaskResult(
-        task=task or import_string(fields["path"]).using(run_after=_moment(fields["run_after"]), **options),
+        task=task or _defined(fields["path"]).using(run_after=_moment(fields["run_after"]), **options),
         id=task_id,
         status=_api.TaskResultStatus.RUNNING if fields["worker_ids"] else _api.TaskResultStatus.READY,
         finished_at=None,

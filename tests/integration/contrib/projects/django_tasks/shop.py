@@ -1,18 +1,26 @@
 """A Django project in one module, with tasks of Django's task API."""
 
 import os
+import sys
 from pathlib import Path
 
 import django
 from django.conf import settings
+from django.dispatch import receiver
 
 from celeriac import Celeriac, current_task
 
 BACKEND = "celeriac.contrib.django.backend.CeleriacBackend"
-settings.configure(TASKS={"default": {"BACKEND": BACKEND, "QUEUES": ["default", "reports"]}})
+settings.configure(
+    TASKS={
+        "default": {"BACKEND": BACKEND, "QUEUES": ["default", "reports"]},
+        "inline": {"BACKEND": "django_tasks.backends.immediate.ImmediateBackend"},
+    }
+)
 django.setup()
 
 from django_tasks import task  # noqa: E402 - it reads the settings
+from django_tasks.signals import task_finished  # noqa: E402 - as above
 
 app = Celeriac("shop")
 app.conf.task_queue_max_priority = 10
@@ -40,3 +48,26 @@ def report(context):
 @task(takes_context=True)
 def post(context, account: int):
     note(account)
+
+
+@task(backend="inline")
+def double(number):
+    return 2 * number
+
+
+def triple(number):
+    return 3 * number
+
+
+triple_later = task(triple)
+
+
+@task
+def leave():
+    sys.exit(3)
+
+
+@receiver(task_finished)
+def note_exit(task_result, **_):
+    if task_result.task.name == "leave":
+        note(task_result.status, task_result.errors[0].exception_class_path)
