@@ -1,7 +1,9 @@
 import importlib
+import time
 import warnings
 from contextlib import closing
 from dataclasses import replace
+from datetime import datetime, timezone
 from itertools import islice
 
 import pytest
@@ -10,6 +12,7 @@ from adapters import harness
 from celeriac import chord
 from celeriac._core.model.errors import BackendMisconfigured, BackendUnavailable
 from celeriac._core.model.message import Record
+from celeriac._features.durable.rules.lifetimes import DEBT_S
 from support.servers import catalog
 from support.waiting import eventually
 
@@ -113,3 +116,40 @@ def test_results_and_a_half_counted_chord_survive_a_killed_server(tmp_path):
             assert stage.app.AsyncResult(early.id).result == 3
             assert worker.process.poll() is None
             assert "commitlog_sync" not in log_of(stage)
+
+
+def test_a_lifetime_that_ends_after_january_2038_is_stored_as_unlimited(tmp_path):
+    until_february_s = datetime(2038, 2, 1, tzinfo=timezone.utc).timestamp() - time.time()
+    with closing(SYSTEM.adapter(SYSTEM.fresh(tmp_path))) as store:
+        store.open()
+        store.kv.set("debt", b"1", until_february_s)
+        store.write([Record("a", "SUCCESS", b"{}", until_february_s)])
+        assert [row.ttl for row in store._run("SELECT TTL(version) AS ttl FROM {keys}")] == [None, None]
+
+
+def test_the_lifetime_of_a_debt_is_compared_with_the_date(monkeypatch):
+    SYSTEM.require()
+    from celeriac.adapters.extra.cassandra import _ttl
+
+    for year, ttl in ((2027, DEBT_S + 1), (2029, 0)):
+        monkeypatch.setattr(time, "time", datetime(year, 1, 1, tzinfo=timezone.utc).timestamp)
+        assert (_ttl(DEBT_S), _ttl(60)) == (ttl, 61)
+
+
+@pytest.mark.parametrize(
+    ("host", "is_keyspaces"),
+    [
+        ("cassandra.us-east-1.amazonaws.com", True),
+        ("vpce-1a2b.cassandra.eu-west-1.vpce.amazonaws.com", True),
+        ("ec2-192-0-2-1.compute-1.amazonaws.com", False),
+        ("cassandra.example.com", False),
+    ],
+)
+def test_new_tables_allow_lifetimes_on_amazon_keyspaces(host, is_keyspaces):
+    SYSTEM.require()
+    from celeriac.adapters.extra.cassandra import _tables
+
+    for table in _tables([host]):
+        statement = table.format(keys="k", tasks="t")
+        assert statement.endswith(" CUSTOM_PROPERTIES = {'ttl': {'status': 'enabled'}}") is is_keyspaces
+        assert statement.count(" WITH ") <= 1

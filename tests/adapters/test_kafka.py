@@ -10,8 +10,9 @@ import pytest
 from adapters import harness
 from celeriac._core.model.message import Ack, Bury, Message, Settlement
 from celeriac.adapters.base.errors import StoreRejected
-from celeriac.adapters.extra.kafka.config import DELAYED_SUFFIX
+from celeriac.adapters.extra.kafka.config import DELAYED_SUFFIX, EVENT_HUBS_LIMITS
 from support.servers import catalog
+from support.servers.catalog import kafka
 from support.waiting import eventually
 
 
@@ -190,6 +191,26 @@ def idle_until(broker, condition):
         return condition()
 
     eventually(step, 30)
+
+
+def test_commits_keep_to_the_size_and_the_rate_that_event_hubs_allows(tmp_path):
+    SYSTEM.require()
+    limits = {"offset.metadata.max.bytes": 1024, "group.initial.rebalance.delay.ms": 0}
+    with kafka.cluster(1, limits) as (node,):
+        url = f"confluentkafka://127.0.0.1:{node.run.port}"
+        given = {"broker_url": url, "broker_transport_options": {"num_partitions": 1}, "worker_lease_s": 120}
+        with closing(SYSTEM.adapter(given | {"broker_connection_timeout": 30})) as broker:
+            broker._config.commit_limits = EVENT_HUBS_LIMITS  # the server's name would select them
+            broker.open()
+            broker.publish([message(f"m{n}") for n in range(2000)])
+            got = take(broker, 2000)
+            random.Random(1).shuffle(got)
+
+            began = time.monotonic()
+            for start in range(0, 2000, 400):  # scattered records take the most room
+                ack(broker, got[start : start + 400])
+            assert time.monotonic() - began >= 1
+            assert not broker.take(["q"], 1, 0.5)
 
 
 def test_a_busy_worker_stays_in_its_group_while_nobody_wants_its_backlog(connect):

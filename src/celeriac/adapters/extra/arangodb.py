@@ -95,7 +95,7 @@ class ArangoBackend(AtomicKeyValueBackend):
         return None if found is None else stored_of(found, "task", "_rev")
 
     def _set(self, key: str, value: bytes, ttl_s: float | None) -> None:
-        self._documents.insert(_document(key, value, ttl_s), sync=True, overwrite=True)
+        self._documents.insert(_document(key, value, ttl_s), sync=True, overwrite_mode="replace")
 
     def _set_if(self, key: str, value: bytes, ttl_s: float | None, version: Any) -> bool:
         """Write only if the document has the revision `version`, or is absent for None. Return whether it was set."""

@@ -37,8 +37,11 @@ from celeriac.adapters.base.errors import StoreDenied, StoreMisconfigured, Store
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
 from celeriac.adapters.base.records import record_of
 
-_TTL_S_MAX = 10 * 365 * 86400
-"""Before version 5, Cassandra refuses an expiry after January 2038. A longer lifetime is stored as unlimited."""
+_EXPIRES_AT_MAX = datetime(2038, 1, 1, tzinfo=timezone.utc).timestamp()
+"""By default, Cassandra refuses an expiry after 19 January 2038. The days before that allow for its clock."""
+_AMAZON_KEYSPACES = re.compile(r"(^|\.)cassandra(-fips)?\.[\w.-]+\.(amazonaws\.com(\.cn)?|api\.aws)$")
+_TTL_PROPERTY = "CUSTOM_PROPERTIES = {{'ttl': {{'status': 'enabled'}}}}"
+"""Amazon Keyspaces refuses ``USING TTL`` on a table without this property, and Cassandra refuses the property."""
 _VALUE_BYTES_MAX = 7 * 1024 * 1024
 """A request has at most 16 MiB by default, and values are sent in hexadecimal."""
 _RECONNECT_S = 1.0
@@ -47,13 +50,25 @@ _ROUTING_OPTIONS = frozenset({"execution_profiles", "load_balancing_policy", "de
 """The options that the driver refuses beside our execution profile."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _BLOBS = ("result", "traceback", "children")
-_TABLES = (
-    "{keys} (id text PRIMARY KEY, value blob, version text)",
-    (
-        "{tasks} (task_id text, status text, result blob, date_done timestamp, traceback blob, children blob, "
-        "PRIMARY KEY ((task_id), date_done)) WITH CLUSTERING ORDER BY (date_done DESC)"
-    ),
+_KEYS_TABLE = "{keys} (id text PRIMARY KEY, value blob, version text)"
+_TASKS_TABLE = (
+    "{tasks} (task_id text, status text, result blob, date_done timestamp, traceback blob, children blob, "
+    "PRIMARY KEY ((task_id), date_done)) WITH CLUSTERING ORDER BY (date_done DESC)"
 )
+
+
+def _tables(hosts: Sequence[object]) -> tuple[str, str]:
+    """Return the definitions of the two tables, for the servers with these names."""
+    if any(_AMAZON_KEYSPACES.search(str(host)) for host in hosts):
+        return f"{_KEYS_TABLE} WITH {_TTL_PROPERTY}", f"{_TASKS_TABLE} AND {_TTL_PROPERTY}"
+    return _KEYS_TABLE, _TASKS_TABLE
+
+
+def _ttl(ttl_s: float | None) -> int:
+    """Return the value for ``USING TTL``. It is 0, for no expiry, also if the server would refuse the date."""
+    if ttl_s is None or time.time() + ttl_s > _EXPIRES_AT_MAX:
+        return 0
+    return math.ceil(ttl_s) + 1
 
 
 def _done_at(row: Any) -> datetime:
@@ -135,7 +150,7 @@ class CassandraBackend(AtomicKeyValueBackend):
                 self._get("celeriac-probe")
                 self._last_row("celeriac-probe")
             except cassandra.InvalidRequest:
-                for table in _TABLES:
+                for table in _tables(self._where.get("contact_points", ())):
                     self._run(f"CREATE TABLE IF NOT EXISTS {table}")
         except Exception:
             cluster.shutdown()
@@ -273,11 +288,10 @@ class CassandraBackend(AtomicKeyValueBackend):
         # keys.
         if key.startswith(f"{self.prefix}celery-"):
             ttl_s = self.options.get("cassandra_entry_ttl") or ttl_s
-        ttl = 0 if ttl_s is None or ttl_s > _TTL_S_MAX else math.ceil(ttl_s) + 1
         new = f"{max(time.time_ns() // 10**6, _version_ms(version) + 1)}-{uuid.uuid4().hex}"
         # An INSERT would leave a row marker with a lifetime of its own. "IF version = NULL" matches a missing row.
         query = "UPDATE {keys} USING TTL %s SET value = %s, version = %s WHERE id = %s IF version = %s"
-        return bool(self._run(query, ttl, value, new, key, version).was_applied)
+        return bool(self._run(query, _ttl(ttl_s), value, new, key, version).was_applied)
 
     def _delete(self, key: str) -> None:
         self._run("DELETE FROM {keys} WHERE id = %s IF EXISTS", key)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+import time
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -13,13 +14,16 @@ from azure.cosmos import CosmosClient, PartitionKey, exceptions  # pyright: igno
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.stores.facts import BackendFacts
 from celeriac._core.model.stores.urls import netloc, parse_url
-from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.key_value import KV_PREFIX, AtomicKeyValueBackend, Stored
+from celeriac.adapters.base.kv_chords import CHORD_PREFIX
 from celeriac.adapters.simple.stored_fields import error_of_status, expiry_fields, stored_of, to_json
 
 _VALUE_BYTES_MAX = 960 * 1024
 """A document has at most 2 MB, and the escapes of JSON can double the size of a value."""
 _TTL_S_MAX = 2**31 - 1
+_NO_ETAG = '"00000000-0000-0000-0000-000000000000"'
+_LAG_PAUSE_S = 0.05
 
 
 def _id(key: str) -> str:
@@ -47,6 +51,7 @@ class CosmosBackend(AtomicKeyValueBackend):
         self._endpoint = f"{'https' if port == 443 else 'http'}://{netloc(parsed.host, port)}"
         self._database = options.get("cosmosdbsql_database_name", "celerydb")
         self._name = options.get("cosmosdbsql_collection_name", "celerycol")
+        self._consistency = options.get("cosmosdbsql_consistency_level", "Session")
         self._client: Any = None
         self._items: Any = None
 
@@ -64,7 +69,7 @@ class CosmosBackend(AtomicKeyValueBackend):
         self._client = CosmosClient(
             self._endpoint,
             self._key,
-            consistency_level=self.options.get("cosmosdbsql_consistency_level", "Session"),
+            consistency_level=self._consistency,
             connection_timeout=math.ceil(self.timeout_s),
             retry_connect=1,
             retry_throttle_total=self.options.get("cosmosdbsql_max_retry_attempts", 9),
@@ -97,6 +102,32 @@ class CosmosBackend(AtomicKeyValueBackend):
             return stored_of(self._items.read_item(_id(key), _id(key)), "value", "_etag")
         except exceptions.CosmosResourceNotFoundError:
             return None
+
+    def _get_many(self, keys: Sequence[str]) -> Sequence[Stored | None]:
+        # A session sees other clients' writes late, but a chord fails as expired if a slot or a result seems missing.
+        chord_prefix = f"{self.prefix}{KV_PREFIX}{CHORD_PREFIX}"
+        may_lag = self._consistency != "Strong"
+        return [self._get_or_wait(key) if may_lag and key.startswith(chord_prefix) else self._get(key) for key in keys]
+
+    def _get_or_wait(self, key: str) -> Stored | None:
+        """Like `_get`, but wait for an item that exists and has not yet reached the replica that is read."""
+        deadline = time.monotonic() + self.timeout_s
+        while (found := self._get(key)) is None and self._exists(key):
+            if time.monotonic() > deadline:
+                raise StoreUnavailable(f"Cosmos DB has {key}, but its replicas lag by over {self.timeout_s:g} s")
+            time.sleep(_LAG_PAUSE_S)
+        return found
+
+    def _exists(self, key: str) -> bool:
+        """Ask the primary replica for an item, by a write whose condition never holds."""
+        never = {"etag": _NO_ETAG, "match_condition": MatchConditions.IfNotModified}
+        try:
+            self._items.replace_item(_id(key), {"id": _id(key)}, **never)
+        except exceptions.CosmosHttpResponseError as exc:
+            if exc.status_code not in {404, 412}:
+                raise
+            return bool(exc.status_code == 412)
+        raise StoreMisconfigured("result_backend: this Cosmos DB ignores the conditions of writes")
 
     def _set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         self._items.upsert_item(_document(key, value, ttl_s))

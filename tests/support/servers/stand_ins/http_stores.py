@@ -74,7 +74,7 @@ def arangodb(method, path, query, headers, body):
     if not re.fullmatch(r"[\w\-:.@()+,=;$!*'%]{1,254}", key, re.ASCII):
         return _arango_error(400, 1221)
     if method == "POST":
-        if key in items and query.get("overwrite") not in ("1", "true") and query.get("overwriteMode") != "replace":
+        if key in items and query.get("overwriteMode") != "replace":  # version 4 has no parameter "overwrite"
             return _arango_error(409, 1210)
     elif key not in items:
         return _arango_error(404, 1202)

@@ -29,6 +29,7 @@ import msgspec
 from confluent_kafka import KafkaError, KafkaException, TopicPartition  # pyright: ignore[reportMissingImports]
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic  # pyright: ignore[reportMissingImports]
 
+from celeriac._core.model.stores.unknown_errors import mark_unknown
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.errors import StoreLoginRefused, StoreRejected, StoreUnavailable, TlsError
 from celeriac.adapters.base.state import StateStore
@@ -373,7 +374,8 @@ class KafkaCluster:
             if error is not None:
                 raise KafkaException(error)
             if offset is None or offset < 0:
-                raise StoreUnavailable(f"Kafka reported no offset for a message in {topic}, so it may not be stored")
+                text = f"Kafka reported no offset for a message in {topic}, so it may not be stored"
+                raise mark_unknown(StoreUnavailable(text))
 
     # ---------------------------------------------------------------- groups
 
@@ -475,7 +477,8 @@ class KafkaCluster:
 
     def write_reports(self, topic: str, claimant: str, reports: Mapping[int, Report]) -> None:
         """Replace a member's reports in some partitions."""
-        commits = [TopicPartition(topic, partition, 0, report.encode()) for partition, report in reports.items()]
+        chars_max = self.config.commit_limits.chars_max
+        commits = [TopicPartition(topic, number, 0, report.encode(chars_max)) for number, report in reports.items()]
         self.commit(self._reports_group(topic, claimant), commits)
 
     def demand(self, topic: str) -> Demand:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Container, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from celeriac._core.model.stores.urls import netloc, parse_urls
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import parse_flag, parse_seconds_option, refuse_tls_options
+from celeriac.adapters.extra.kafka.progress import METADATA_CHARS_MAX
 
 DELAYED_SUFFIX = ".celeriac-delayed"
 """Ends the name of the second topic of a queue, in which its messages with long delays wait."""
@@ -38,6 +39,21 @@ _REQUIRED: dict[str, tuple[str, ...]] = {
     "partition.assignment.strategy": ("range,roundrobin", "roundrobin,range", "range", "roundrobin"),
 }
 """The settings on which it depends that no task is lost, with their allowed values."""
+
+
+class CommitLimits(NamedTuple):
+    """What a server allows in the commits of one partition."""
+
+    chars_max: int = METADATA_CHARS_MAX
+    """The length of the metadata."""
+    spans_max: int = 200
+    """The spans of unfinished records at which some are moved. It is well below the number that fits."""
+    interval_s: float = 0.0
+    """The least time between two commits."""
+
+
+EVENT_HUBS_LIMITS = CommitLimits(chars_max=1024, spans_max=50, interval_s=0.25)
+_EVENT_HUBS = re.compile(r"\.servicebus\.(windows\.net|usgovcloudapi\.net|chinacloudapi\.cn)(:|,|$)")
 
 
 class KafkaConfig:
@@ -79,6 +95,7 @@ class KafkaConfig:
             )
 
         self.servers: str = self._common["bootstrap.servers"]
+        self.commit_limits = EVENT_HUBS_LIMITS if _EVENT_HUBS.search(self.servers) else CommitLimits()
         self.user: str | None = self._common.get("sasl.username")
         self.message_bytes_max = int(self._merged("producer", {}).get("message.max.bytes", 1_000_000))
         self._session_s = max(_SESSION_S_MIN, parse_seconds_option(options, ("lease_s",), _SESSION_S_MIN))

@@ -41,8 +41,6 @@ _LOOKAHEAD = 300
 """The number of delayed records that one `receive` may claim in addition to its limit."""
 _BUFFERED_MAX = 1000
 """A busy member still polls one record in each tick, and pauses its partitions when it has this many."""
-_SPANS_MAX = 200
-"""Well below the number that fits into the metadata of a commit."""
 _BUSY_S_MIN = 0.5
 """A member that has been busy for this long leaves its waiting records to a member that has no partition."""
 _BUSY_S = 2.0
@@ -99,6 +97,7 @@ class Member:
         self._cluster = cluster
         self._topic = topic
         self._partitions = len(cluster.partitions(topic))
+        self._limits = cluster.config.commit_limits
         self._is_shared = is_shared
         self._leases_may_end = leases_may_end
         self._id = secrets.token_hex(6)
@@ -120,6 +119,8 @@ class Member:
         """The partitions and offsets that were acknowledged only in reports."""
 
         self._error: Exception | None = None
+        self._next_commit_at = 0.0
+        """The monotonic time before which the server would throttle a commit."""
         self._review_at = 0.0
         self._are_claims_reviewed = False
         """Whether each record that the owned partitions attribute to this member is known to be in `_claims`."""
@@ -529,10 +530,17 @@ class Member:
         return set(owned)
 
     def _commit(self, numbers: Collection[int]) -> None:
-        if numbers:
-            states = {number: self._owned[number].progress for number in numbers}
-            offsets = [TopicPartition(self._topic, n, each.oldest, each.encode()) for n, each in states.items()]
-            checked(self._consumer.commit(offsets=offsets, asynchronous=False))
+        if not numbers:
+            return
+
+        if (pause_s := self._next_commit_at - time.monotonic()) > 0:
+            time.sleep(pause_s)
+        self._next_commit_at = time.monotonic() + self._limits.interval_s
+
+        chars_max = self._limits.chars_max
+        states = {number: self._owned[number].progress for number in numbers}
+        offsets = [TopicPartition(self._topic, n, each.oldest, each.encode(chars_max)) for n, each in states.items()]
+        checked(self._consumer.commit(offsets=offsets, asynchronous=False))
 
     def _drop_lost(self, states: dict[int, PartitionState], handles: Sequence[RecordHandle]) -> None:
         """Forget each claim in `handles` if its partition's state no longer shows this member and this delivery."""
@@ -562,7 +570,7 @@ class Member:
                 finished=frozenset(offset for partition, offset in done if partition == number),
             )
             spans = spans_of(reports[number].held - reports[number].finished)
-            is_crowded = max(len(spans), len(states[number].unfinished.spans)) > _SPANS_MAX
+            is_crowded = max(len(spans), len(states[number].unfinished.spans)) > self._limits.spans_max
             self._scattered[number] = spans if is_crowded else []
 
         self._cluster.write_reports(self._topic, self._id, reports)
@@ -589,7 +597,7 @@ class Member:
         with self._lock:
             crowded, self._scattered = self._scattered, {}
             for number, owned in self._owned.items():
-                if len(owned.progress.unfinished.spans) > _SPANS_MAX:
+                if len(owned.progress.unfinished.spans) > self._limits.spans_max:
                     crowded[number] = [span for span in owned.progress.unfinished.spans if span.claimant == self._id]
             for number, spans in crowded.items():
                 shortest = sorted(spans, key=lambda span: span.count)[: len(spans) * 3 // 4]

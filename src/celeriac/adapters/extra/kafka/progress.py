@@ -1,6 +1,6 @@
 """Which records of a partition are unfinished, in the form that is committed with an offset. No I/O.
 
-Kafka keeps one offset for each group and partition, and up to 4,096 characters of metadata beside it. The offset is
+Kafka keeps one offset for each group and partition, and a few thousand characters of metadata beside it. The offset is
 that of the oldest unfinished record, which is all that Celery reads. The metadata describes the records after it.
 
 Only the member that owns a partition can commit its `PartitionState`. Two further values are stored as the metadata
@@ -20,7 +20,8 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-_CHARS_MAX = 4096
+METADATA_CHARS_MAX = 4096
+"""The default of the server's ``offset.metadata.max.bytes``."""
 _FIRST = attrgetter("first")
 _T = TypeVar("_T")
 
@@ -122,11 +123,11 @@ class PartitionState:
         """The offset to commit: nothing before it is unfinished."""
         return self.unfinished.spans[0].first if self.unfinished.spans else self.next
 
-    def encode(self) -> str:
+    def encode(self, chars_max: int = METADATA_CHARS_MAX) -> str:
         """Return the metadata. If it would be too long, the newest records are described as never delivered."""
         spans = self.unfinished.spans.copy()
         next_offset = self.next
-        while len(text := _pack((self.oldest, next_offset, spans))) > _CHARS_MAX:
+        while len(text := _pack((self.oldest, next_offset, spans))) > chars_max:
             kept = len(spans) * 3 // 4
             next_offset = spans[kept].first
             del spans[kept:]
@@ -156,11 +157,11 @@ class Report(NamedTuple):
         until_at, held, finished = _unpack(metadata, tuple[float, list[Span], list[Span]]) or (0.0, [], [])
         return cls(until_at, _offsets(held), _offsets(finished))
 
-    def encode(self) -> str:
+    def encode(self, chars_max: int = METADATA_CHARS_MAX) -> str:
         """Return the metadata. If it would be too long, records are left out, and so are delivered again."""
         held = spans_of(self.held)
         finished = spans_of(self.finished)
-        while len(text := _pack((self.until_at, held, finished))) > _CHARS_MAX:
+        while len(text := _pack((self.until_at, held, finished))) > chars_max:
             longer = max(held, finished, key=len)
             del longer[len(longer) * 3 // 4 :]
         return text

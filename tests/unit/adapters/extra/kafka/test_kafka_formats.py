@@ -5,8 +5,13 @@ import random
 import pytest
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.extra.kafka.config import KafkaConfig
+from celeriac.adapters.extra.kafka.config import EVENT_HUBS_LIMITS, CommitLimits, KafkaConfig
 from celeriac.adapters.extra.kafka.progress import PartitionState, Report, Span, SpanMap, Unfinished
+
+
+def test_only_event_hubs_gets_its_limits_on_commits():
+    assert KafkaConfig("kafka://shop.servicebus.windows.net:9093", {}).commit_limits == EVENT_HUBS_LIMITS
+    assert KafkaConfig("kafka://servicebus.example.com", {}).commit_limits == CommitLimits()
 
 
 @pytest.mark.parametrize(
