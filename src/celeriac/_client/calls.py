@@ -96,13 +96,15 @@ def make_call(
     is_sent: bool = True,
     stamp: SendStamp | None = None,
     arguments_digest: str = "",
+    is_follow_up: bool = False,
 ) -> EncodedCall:
     """Prepare and encode one call without sending it.
 
     The caller publishes the message with `MessageProducer.send`, then calls `record_child`. `task` is None if the
     task is known only by name. `is_sent` is False for a message that runs eagerly, which causes no publish signals.
     `stamp` is for a call of a unique or debounced task, which by default is stamped as a step of a workflow.
-    `arguments_digest` is set for a durable call with a chosen id.
+    `arguments_digest` is set for a durable call with a chosen id. `is_follow_up` is set for a call that a worker sends
+    with the outcome of a run.
     """
     defaults = resolved.send
     parent = None
@@ -135,7 +137,9 @@ def make_call(
 
         call = prepare(defaults, args, kwargs, placed_options, parent, now, new_id)
         if "task_id" in options:
-            call = _with_watched_mark(_with_send_time(call, now))
+            # A follow-up that passes a custom `apply_async` shows only by its option ``add_to_parent``.
+            is_step = is_follow_up or (is_in_task and not options.get("add_to_parent", True))
+            call = _with_watched_mark(_with_send_time(call, now, is_step))
         # A built-in task that works for another task gets the priority and the fair lane of that task.
         if call.task in INTERNAL_TASKS:
             call = scheduled_as_served(call)
@@ -162,7 +166,7 @@ def make_call(
     return _ready_to_publish(resolved, call, message, options, on_published)
 
 
-def _with_send_time(call: Call, now: float) -> Call:
+def _with_send_time(call: Call, now: float, is_step: bool) -> Call:
     """Give a new call with a chosen id the time of sending.
 
     Its sender may have used and revoked that id before, and the time tells this call from the earlier one. The time
@@ -170,7 +174,7 @@ def _with_send_time(call: Call, now: float) -> Call:
     that header already, is a retry or a replacement, or has an id that was derived for a step of a workflow.
     """
     is_new = not (call.cancel_scope or call.retries or call.replaced_task_nesting or is_derived(call.id))
-    return replace(call, cancel_scope=CancelScope(now).encode()) if is_new else call
+    return replace(call, cancel_scope=CancelScope(now, is_step=is_step).encode()) if is_new else call
 
 
 def _with_watched_mark(call: Call) -> Call:
@@ -326,7 +330,7 @@ def make_follow_ups(
     is_eager = run is not None and run.context.is_eager
     is_plain = not (has_custom_send or is_eager or resolved.names_shadow) and resolved.models is None
     if is_plain:
-        return (_as_published(make_call(app, resolved, args, kwargs, options, task)),)
+        return (_as_published(make_call(app, resolved, args, kwargs, options, task, is_follow_up=True)),)
     calls_custom_send = has_custom_send and not resolved.always_eager and not is_eager
     if not calls_custom_send:
         return (make_message(app, name, args, kwargs, options, is_sent=not is_eager),)
@@ -357,7 +361,7 @@ def make_message(
         from celeriac._core.wire.local import local_message  # imported lazily: rarely needed
 
         return local_message(prepare_eager_call(app, resolved, args, kwargs, options, task), accepted_content(app.conf))
-    return _as_published(make_call(app, resolved, args, kwargs, options, task, is_sent=is_sent))
+    return _as_published(make_call(app, resolved, args, kwargs, options, task, is_sent=is_sent, is_follow_up=is_sent))
 
 
 def _as_published(encoded: EncodedCall) -> Message:

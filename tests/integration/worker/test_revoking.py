@@ -1,5 +1,6 @@
 """Revoking a call whose work is running in a real worker."""
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
@@ -7,6 +8,7 @@ import pytest
 
 from celeriac import chord, group
 from celeriac._client import control
+from celeriac._core.model.marks.cancel_scope import CancelScope
 from celeriac._core.monitoring.worker_registry import WorkerRegistry
 from celeriac._features.durable.journals.views import read_journal
 from celeriac._features.durable.rules.entry_keys import MEMBERS_KEY
@@ -132,14 +134,33 @@ def test_a_send_under_a_revoked_id_is_refused(site):
     site.send("note", "moved", task_id="reminder-7-at-11")
 
 
+@pytest.mark.one_store
+@stores("sqlite", "redis", "postgres", "rabbit")
+def test_a_new_call_under_a_revoked_id_is_a_dead_letter_but_revoked_work_is_discarded(site):
+    site.app.revoke(["new", "retry", "step"])
+    # As a client of Celery sends a chain, whose steps get no cancel scope from their sender.
+    site.send("note", "first", chain=[dict(sig(site, "note", "step", task_id="step"))])
+    site.send("note", "retry", task_id="retry", retries=1, cancel_scope=CancelScope(time.time() + 1).encode())
+    site.send("note", "new", task_id="new", **AS_STEP)
+
+    worker = site.start_worker("-c", "1")
+    eventually(lambda: all(f"[{name}] revoked" in worker.output() for name in ("new", "retry", "step")), WAIT_S)
+
+    (letter,) = eventually(lambda: site.app._celeriac.producer.broker().admin.dead("celery", 10), WAIT_S)
+    assert (letter.message.id, site.app.AsyncResult("new").state) == ("new", "REVOKED")
+    assert "send it again under another id" in letter.reason
+    assert worker.output().count("sent under an id that had been revoked") == 1
+    assert did(site) == ["first"]
+
+
 @stores("redis")
-def test_a_periodic_entry_outlives_the_revocation_of_its_id_but_a_new_call_is_discarded(site):
+def test_a_periodic_entry_outlives_the_revocation_of_its_id_but_a_new_call_does_not_run(site):
     worker = site.start_worker("-c", "1", "-B", environment={"IS_PERIODIC": "1"})
     eventually(lambda: did(site), WAIT_S)
     site.app.revoke("sync", terminate=True)
     eventually(lambda: did(site).count("sync started") == 2, WAIT_S)
     site.release("sync")
-    warning = "is discarded, because it was sent under an id that had been revoked"
+    warning = "is moved to the dead letters, because it was sent under an id that had been revoked"
     assert warning not in worker.output()
     site.send("note", "new call", task_id="sync", **AS_STEP)
     eventually(lambda: warning in worker.output(), WAIT_S)

@@ -10,8 +10,8 @@ A single call with a generated id needs neither, and has no such header.
 
 The header is a text of words that are separated by spaces, so that scripts in a server can read it. The first word is
 the time in POSIX milliseconds, or ``-`` if that is unknown. For a periodic run, ``due:`` precedes it. The other words
-are the percent-encoded ancestors, the outermost first. The word ``!`` may follow them; see `is_interruptible`.
-Last come the ids in `CancelScope.watched`, each directly after an ``@``. They have no part in revocations.
+are the percent-encoded ancestors, the outermost first. The words ``!`` and ``!step`` may follow them; see
+`is_interruptible` and `is_step`. Last come the ids in `CancelScope.watched`, each directly after an ``@``. They have no part in revocations.
 This header has a time, the ancestor ``order 17``, the word ``!`` and one watched id::
 
     1798958400500 order%2017 ! @invoice-4
@@ -42,6 +42,7 @@ _HEADER_BYTES = b'"cancel_scope"'
 _DUE = "due:"
 _UNKNOWN_TIME = "-"
 _INTERRUPTS = "!"
+_STEP = "!step"
 _WATCHED = "@"
 
 _is_time = re.compile(r"[0-9]{1,15}").fullmatch
@@ -63,6 +64,8 @@ class CancelScope(Struct, frozen=True, gc=False):
     A task that has called `Task.replace` ends only when its replacement has. Equal calls of a unique or debounced task
     depend on that end, and so does the next run of a periodic task.
     """
+    is_step: bool = False
+    """Whether `sent_at` is only when a worker has sent a later step. The call of its workflow was made before that."""
 
     def encode(self) -> str:
         """Return the text of the header."""
@@ -70,6 +73,8 @@ class CancelScope(Struct, frozen=True, gc=False):
         words = [quote(ancestor, safe="", errors="replace") for ancestor in self.ancestors]
         if self.is_interruptible:
             words.append(_INTERRUPTS)
+        if self.is_step:
+            words.append(_STEP)
         words += [_WATCHED + quote(task_id, safe="", errors="replace") for task_id in self.watched]
         return " ".join((_DUE + time if self.is_periodic else time, *words))
 
@@ -107,6 +112,7 @@ def decode_scope(text: str | None) -> CancelScope:
         is_periodic=time != first,
         is_interruptible=_INTERRUPTS in words,
         watched=tuple([unquote(word[1:]) for word in words if word.startswith(_WATCHED)]),
+        is_step=_STEP in words,
     )
 
 
@@ -182,9 +188,11 @@ def with_revocations(delivery: Delivery, revoked_at: Mapping[str, float]) -> Del
     times = _revocations_of(delivery.message.id, scope, revoked_at)
     if not times:
         return delivery
+
+    is_sent_later = scope.sent_at is not None and scope.sent_at > max(times.values())
     return replace(
         delivery,
         cancelled=True,
         revoked_ancestors=tuple(ancestor for ancestor in scope.ancestors if ancestor in times),
-        reuses_revoked_id=scope.sent_at is not None and scope.sent_at > max(times.values()),
+        reuses_revoked_id=is_sent_later and not scope.is_step,
     )
