@@ -59,6 +59,8 @@ The server's channel withholds further acknowledgements while a quorum queue has
 ones when it closes. A batch is therefore smaller than that, and the confirm of its copies shows that the queue has
 caught up with the acknowledgements before it.
 """
+_CONFIRM_S = 20.0
+"""The least time to wait for the confirms of copies. To give up leaves the originals beside the copies that were stored."""
 _VISIT_S = 60.0
 """The time limit of one visit's reads, enough for about a million messages of a classic queue."""
 LOCK_PREFIX = "celeriac.browse-lock."
@@ -251,14 +253,14 @@ class QueueBrowser:
 
         Without `make_copy`, the server requeues them. With it, they are replaced by copies at the end of the queue, and
         only those that cannot be copied are requeued.
+
+        Closing the channel requeues them, and a classic queue has them back before the server replies. After a
+        ``basic.nack`` it would take them back in the background, in a time that grows with the square of their number.
         """
         with closing(self._connection.open_channel()) as channel:
             reader = _Reader(channel, queue)
             with nullcontext() if make_copy is None else self._copying_back(reader, make_copy):
                 yield reader
-            # With `multiple`, the tag 0 stands for every unacknowledged message of the channel.
-            channel.send(methods.basic_nack(channel.number, 0, multiple=True))
-            channel.sync()
 
     @contextmanager
     def _copying_back(self, reader: _Reader, make_copy: _MakeCopy) -> Iterator[None]:
@@ -297,13 +299,21 @@ class QueueBrowser:
             self._browse_lock.release()
 
     def _revive(self, letters: Mapping[int, StoredDeadLetter], reader: _Reader) -> int:
+        if not letters:
+            return 0
+
         self._topology.declare_for_publishing(sorted({letter.queue for letter in letters.values()}))
-        copies: dict[int, Outgoing] = {}
-        for tag, letter in letters.items():
-            # What no worker could decode stays where it can be listed and dropped.
-            with suppress(EncodeError, DecodeError):
-                copies[tag] = revived_message(letter)
-        return self._replace(copies, reader)
+        # Copies that are written during an alarm are stored when it ends, long after their originals have gone back.
+        self._publisher.probe()
+        try:
+            return self._replace(_revived_copies(letters), reader)
+        except StoreUnavailable as exc:
+            is_in_doubt = exc.maybe_sent and not isinstance(exc, Nacked) and letters.keys() <= reader.unacked.keys()
+            if not is_in_doubt or not reader.channel.is_open:
+                raise
+
+        # The copies may be stored. If the originals went back, nothing would show that when they are revived again.
+        return self._replace(_revived_copies(letters, are_repeats=True), reader)
 
     def _replace(self, copies: Mapping[int, Outgoing], reader: _Reader) -> int:
         """Publish copies, given by their originals' tags. Remove the originals of those stored, and return their number."""
@@ -311,8 +321,9 @@ class QueueBrowser:
             return 0
 
         messages = [fit_headers(copy, self._connection.frame_max) for copy in copies.values()]
+        timeout_s = max(_CONFIRM_S, self._publisher.connection.timeouts.reply_timeout_s(time.monotonic()))
         try:
-            self._publisher.publish(messages)
+            self._publisher.publish(messages, timeout_s)
         except (Unroutable, Nacked) as exc:
             reader.remove([tag for at, tag in enumerate(copies) if at not in exc.unsent])
             if isinstance(exc, Nacked):
@@ -357,6 +368,15 @@ class QueueBrowser:
             if channel.is_open:
                 channel.send(methods.queue_delete(channel.number, lock, nowait=True))
                 channel.close()
+
+
+def _revived_copies(letters: Mapping[int, StoredDeadLetter], *, are_repeats: bool = False) -> dict[int, Outgoing]:
+    copies: dict[int, Outgoing] = {}
+    for tag, letter in letters.items():
+        # What no worker could decode stays where it can be listed and dropped.
+        with suppress(EncodeError, DecodeError):
+            copies[tag] = revived_message(letter, is_repeat=are_repeats)
+    return copies
 
 
 def _task_copy(delivery: GetOk, queue: str) -> Outgoing:

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct, json, structs
 
 from celeriac._core.model.errors import DecodeError, EncodeError
+from celeriac._core.model.marks.attempts import Cause, after
 from celeriac._core.model.message import DeadLetter, ErrorSummary, Message, Routing
 from celeriac._core.model.stores.entities import NAME_BYTES_MAX
 from celeriac.adapters.amqp import catalog, delays
@@ -174,9 +175,14 @@ def moved_copy(header: bytes, body: bytes, queue_name: str) -> Outgoing:
     return Outgoing("", queue_name, _with_retention(properties, expires_at), body)
 
 
-def revived_message(letter: StoredDeadLetter) -> Outgoing:
-    """Build the copy that returns to the task queue, with its crash count reset. Raises EncodeError, DecodeError."""
+def revived_message(letter: StoredDeadLetter, *, is_repeat: bool = False) -> Outgoing:
+    """Build the copy that returns to the task queue, with its crash count reset. Raises EncodeError, DecodeError.
+
+    With `is_repeat`, it is marked as a possible repeat, because another copy may be stored already.
+    """
     marks = letter.marks
+    if is_repeat and not marks.history:
+        marks = structs.replace(marks, history=after(0, Cause.REDELIVERED))
     fresh = structs.replace(
         marks,
         crashes=0,

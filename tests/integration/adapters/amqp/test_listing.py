@@ -191,6 +191,28 @@ def test_dropped_dead_letters_stay_gone_and_the_others_are_not_doubled(rabbit_vh
     assert ids_in(rabbit_vhost, "q.dead") == ids[dropped_count:]
 
 
+def test_listed_letters_of_a_classic_queue_are_back_in_their_order_when_the_listing_ends(rabbit_vhost, open_broker):
+    rabbit_vhost.declare("q.dead")
+    broker, other = open_broker(rabbit_vhost.url()), open_broker(rabbit_vhost.url())
+    messages = [Message(f"n{number:04}", "t", "q", b"{}", b"[]") for number in range(3000)]
+    broker.publisher.publish([Outgoing("", "q.dead", *encode_message(message)) for message in messages])
+    assert other.admin.count_ready("q.dead") == 3000
+
+    assert len(broker.admin.dead("q", 5000)) == 3000
+
+    assert other.admin.count_ready("q.dead") == 3000
+    assert [view.message.id for view in other.admin.peek("q.dead", 2, "ready")] == ["n0000", "n0001"]
+
+
+def test_tasks_that_are_parked_again_are_revived_by_the_next_scan(rabbit_vhost, open_broker):
+    broker = open_broker(rabbit_vhost.url())
+    broker.publish([Message("a", "t", "q", b"{}", b"[]")])
+    for _ in range(3):
+        (delivery,) = eventually(lambda: broker.take(["q"], 1, 0.1))
+        broker.settle([Settlement(delivery.receipt, Bury("unknown", parked=True))])
+        assert broker.admin.revive(parked_tasks=["t"]) == 1
+
+
 def test_a_listed_dead_letter_keeps_its_own_expiry(rabbit_vhost, open_broker):
     broker = open_broker(rabbit_vhost.url(), queue_type="quorum", dead_expires_s=3600)
     broker.publish([Message("a", "t", "q", b"{}", b"[]")])

@@ -20,7 +20,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable
-from celeriac._core.model.marks.attempts import after
+from celeriac._core.model.marks.attempts import Cause, after
 from celeriac._core.model.message import Ack, Bury, Receipt, Requeue, Settlement, SettleResult, Verdict
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted
 from celeriac.adapters.amqp.client.publisher import Unroutable
@@ -351,6 +351,11 @@ def _requeue_locally(table: UnackedTable, back: dict[UnackedDelivery, Verdict]) 
 
 
 def _copy_request(unacked: UnackedDelivery, verdict: Verdict, has_backlog: bool) -> CopyRequest:
+    # An earlier attempt, whose confirm was late or lost, may have stored a copy too. This one is then a possible repeat.
+    is_interrupted = isinstance(verdict, Requeue) and bool(verdict.interruption)
+    if unacked.may_be_copied and not (unacked.history or is_interrupted):
+        unacked.history = after(0, Cause.REDELIVERED)
+
     crashes = unacked.crashes
     if isinstance(verdict, Bury):
         # Only a parked message keeps its run history. A dead letter that is revived starts as a new call.
