@@ -109,6 +109,12 @@ class BrokerAdminTests(BrokerTestBase):
         assert sorted(ids_of(self.take_all(2))) == ["a", "b"]
         assert not self.settle(held.receipt).stale
 
+    def test_peek_marks_a_message_as_redelivered_only_if_the_facts_say_so(self) -> None:
+        self.needs(self.facts.peeks, "cannot list ready messages")
+        self.publish("a")
+        assert [each.message.id for each in self.admin.peek("q", 1, "ready")] == ["a"]
+        assert self.facts.peek_redelivers or not self.take_one().redelivered
+
     def test_peek_filters_by_state(self) -> None:
         self.needs(self.facts.peeks, "cannot list ready messages")
         self.publish("held")

@@ -62,7 +62,10 @@ _NO_QUEUE = (
 _UNPARK_INTERVAL_S = 60.0
 """How often parked messages are rescanned even though their count has not changed."""
 _UNPARK_PAUSE_FACTOR = 20
-"""The pause after a scan, as a multiple of its duration. Every worker scans, so this limits the load."""
+"""The pause after a scan that has revived nothing, as a multiple of its duration.
+
+Every worker scans, so this limits the load. After any other scan, the worker itself pauses.
+"""
 
 
 class BrokerComponents(Protocol):
@@ -81,6 +84,10 @@ class BrokerComponents(Protocol):
 
     def revocation_log(self) -> AmqpRevocations | None:
         """Return the revocations that are kept without a state store."""
+        ...
+
+    def copy_revocations(self, ids: Sequence[str], keep_s: float, revoked_at: float) -> None:
+        """Keep revocations where workers find them during an outage of the state store, if they go on then."""
         ...
 
     def known_queues(self) -> Iterable[str]:
@@ -342,7 +349,14 @@ class AmqpAdmin(BrokerAdmin):
         state = self._broker.state
         if not state.has_store or not ids:
             return
-        state.cancel(ids, keep_s)
+
+        # The state store comes first, because an alarm of the server must not keep the revocation from it.
+        revoked_at = time.time()
+        try:
+            state.cancel(ids, keep_s)
+        finally:
+            self._broker.copy_revocations(ids, keep_s, revoked_at)
+
         # For an empty list of task queues, the result has only the parked queue.
         for dead_queue_name in self._dead_letter_queues([]):
             self._browser.visit(dead_queue_name, _make_matcher(frozenset(ids)), revive=True)
@@ -410,9 +424,8 @@ class AmqpAdmin(BrokerAdmin):
 
         revived = self._scan_parked(tasks)
         end = time.monotonic()
-        self._parked = _ParkedScan(
-            count - revived, tasks, end + _UNPARK_INTERVAL_S, end + _UNPARK_PAUSE_FACTOR * (end - now)
-        )
+        pause_s = 0.0 if revived else _UNPARK_PAUSE_FACTOR * (end - now)
+        self._parked = _ParkedScan(count - revived, tasks, end + _UNPARK_INTERVAL_S, end + pause_s)
         return revived
 
     def _scan_parked(self, tasks: frozenset[str]) -> int:

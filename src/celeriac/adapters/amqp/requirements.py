@@ -73,7 +73,7 @@ def _shared(usage: BrokerUsage, bus: BusOptions) -> Iterator[Resource]:
     yield Resource("queue", f"{SCRATCH_PREFIX}*", ("configure",), "creating queues safely")
     yield Resource("exchange", f"{SCRATCH_PREFIX}*", ("configure",), "the broker's identity")
     yield Resource("queue", SENTINEL, ("configure",), "noticing expiry")
-    yield Resource("queue", f"{LOCK_PREFIX}*", ("configure",), "listing dead letters")
+    yield Resource("queue", f"{LOCK_PREFIX}*", ("configure",), "listing dead letters, and schedulers")
     yield Resource("queue", f"{celery_delays.PREFIX}*", _ALL, "delays")
     yield Resource("exchange", f"{celery_delays.PREFIX}*", _ALL, "delays")
     yield Resource("exchange", bus.event_exchanges[0], _ALL, "events")

@@ -7,8 +7,9 @@ package, it therefore reads them from there when it is asked, without claiming t
 
 All nodes of a queue see the same head, so each has to list what the whole fleet would have reserved.
 
-Some queues cannot be read without harm. A quorum queue of RabbitMQ and a queue of SQS count each read as a delivery, and
-drop or move a message after some of those. The reply names such queues, and the caller warns its program.
+Some queues cannot be read without harm. RabbitMQ and SQS count each read as a delivery, so the message is marked as
+redelivered, and may be dropped or moved. The node then lists only what it holds. The reply names such queues, and the
+caller warns its program.
 """
 
 from __future__ import annotations
@@ -72,20 +73,14 @@ class QueueHeads:
         """Return those of the queues whose waiting tasks `read` has had to leave out."""
         return tuple(queue for queue in queues if queue in self._unreadable)
 
-    def _read_queue(self, queue: str, room: int) -> list[PeekedMessage]:
+    def _read_queue(self, queue: str, room: int) -> Sequence[PeekedMessage]:
         admin = self._broker.admin
-        if admin is None:
-            self._warn_of_unreadable(queue)
-            return []
+        facts = self._broker.facts
+        if admin is not None and facts.peeks and not facts.peek_redelivers:
+            return self._peek(admin, queue, room)
 
-        # A message may pass between the server and this process during the read, so the latter is asked twice.
-        received = [*admin.peek_received(queue)]
-        if self._broker.facts.peeks and not admin.peek_reorders(queue):
-            stored = self._peek(admin, queue, room)
-        else:
-            stored = ()
-            self._warn_of_unreadable(queue)
-        return [*received, *admin.peek_received(queue), *stored]
+        self._warn_of_unreadable(queue)
+        return () if admin is None else admin.peek_received(queue)
 
     def _peek(self, admin: BrokerAdmin, queue: str, room: int) -> Sequence[PeekedMessage]:
         if self._multiplier is not None:  # each worker holds its own share, and seldom has room

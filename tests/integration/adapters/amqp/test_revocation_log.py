@@ -6,6 +6,7 @@ import time
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -18,6 +19,7 @@ from celeriac.adapters.amqp.consumer.keep_alive import QueueKeepAlive
 from celeriac.adapters.amqp.consumer.unacked import QueueFeed
 from celeriac.adapters.amqp.revocation_queue import REVOCATIONS
 from celeriac.exceptions import BrokerUnavailable
+from celeriac_conformance.proxy import FaultyProxy
 from support.servers.rabbit import Vhost
 from support.waiting import SCALE, eventually
 
@@ -60,6 +62,49 @@ def test_a_revocation_holds_after_the_app_has_got_a_state_store(rabbit_url, redi
         with closing(app._celeriac.make_broker()) as worker:
             worker.open()
             assert [arrives_cancelled(worker, name) for name in ("before", "after", "other")] == [True, True, False]
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_the_log_has_a_copy_only_if_workers_go_on_without_the_state_store(rabbit_url, open_broker, tmp_path, is_named):
+    store_url = f"sqlite:///{tmp_path}/results.db"
+    with closing(Celeriac(broker=rabbit_url, backend=store_url, set_as_current=False)) as app:
+        app.conf.state_backend = store_url if is_named else None
+        app.control.revoke("a")
+
+    assert open_broker(rabbit_url).revocation_log().ids() == ([] if is_named else ["a"])
+
+
+def test_a_revocation_holds_while_the_result_store_is_down(rabbit_url, redis_url):
+    server = urlsplit(redis_url)
+    with FaultyProxy((server.hostname, server.port)) as proxy:
+        backend = redis_url.replace(f":{server.port}", f":{proxy.port}")
+        with Celeriac(broker=rabbit_url, backend=backend, set_as_current=False) as app:
+            app.control.revoke("a")
+            with closing(app._celeriac.make_broker()) as worker:
+                worker.open()
+                assert not arrives_cancelled(worker, "before")
+                worker.optional_state().tolerate_outages()
+
+                proxy.refuse()
+                proxy.reset()
+                assert [arrives_cancelled(worker, name) for name in ("a", "b")] == [True, False]
+                assert worker.optional_state().is_down
+
+
+def test_a_copy_expires_with_its_original_although_the_worker_has_not_read_it(
+    rabbit_url, open_broker, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(revocations, "REVOKED_ID_S", 0.01)
+    with (
+        Celeriac(broker=rabbit_url, backend=f"sqlite:///{tmp_path}/results.db", set_as_current=False) as app,
+        closing(app._celeriac.make_broker()) as worker,
+    ):
+        worker.open()
+        assert not arrives_cancelled(worker, "before")
+        app.control.revoke(["ended", "delayed"])
+        assert arrives_cancelled(worker, "ended")
+
+    eventually(lambda: open_broker(rabbit_url).revocation_log().ids() == ["delayed"])
 
 
 def test_the_log_is_read_again_after_a_lost_connection_and_after_a_new_subscription(rabbit_url, open_broker):

@@ -57,7 +57,7 @@ from celeriac._core.model.ports.transactions import (
     Transactions,
 )
 from celeriac._core.model.ports.wakeups import Wakeups
-from celeriac._core.model.ports.without_state import FailureLetters, RevocationLog
+from celeriac._core.model.ports.without_state import ConnectionLocks, FailureLetters, RevocationLog
 from celeriac._core.model.times.clock import Clock
 
 __all__ = [
@@ -70,6 +70,7 @@ __all__ = [
     "Bus",
     "ChordStore",
     "Clock",
+    "ConnectionLocks",
     "FailureLetters",
     "FailureStore",
     "ImplicitTransactions",

@@ -1,4 +1,4 @@
-"""The ports through which a broker keeps revocations and failures although it has no state store for them."""
+"""The ports through which a broker keeps revocations, failures and locks although it has no state store for them."""
 
 from __future__ import annotations
 
@@ -52,3 +52,31 @@ class FailureLetters(ABC):
         Raises:
             BrokerUnavailable: The server cannot be reached.
         """
+
+
+class ConnectionLocks(ABC):
+    """Locks that a broker object holds until it closes or loses its connection. For one thread.
+
+    The methods that ask the server raise BrokerUnavailable if no message could be sent either, and BrokerRejected if
+    the server gives no locks, as for lack of a permission.
+    """
+
+    @abstractmethod
+    def acquire(self, name: str) -> bool:
+        """Take or keep a lock, and return False if another connection has it."""
+
+    @abstractmethod
+    def release(self, name: str) -> None:
+        """Give up a lock. Does nothing if this connection does not have it."""
+
+    @abstractmethod
+    def holder_id(self) -> str:
+        """Return an id of the present connection for `is_connected`."""
+
+    @abstractmethod
+    def is_connected(self, holder_id: str) -> bool:
+        """Return whether the server still has a connection, and so keeps its locks."""
+
+    @abstractmethod
+    def release_delay_s(self) -> float:
+        """Return for how many seconds, at most, the server keeps the locks of a silent client. It may be infinity."""

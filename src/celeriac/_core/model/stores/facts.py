@@ -87,6 +87,8 @@ class BrokerFacts(Struct, frozen=True):
     """True if `purge` deletes delayed messages even without `admin_sees_all`."""
     peeks: bool = True
     """False if `peek` cannot list ready messages."""
+    peek_redelivers: bool = False
+    """True if `peek` lists ready messages by delivering them, which may mark them as redelivered."""
     confirms_are_optional: bool = False
     """True if `publish` may return before the server has the messages, as `Message.confirm_publish` allows."""
     prefetch_scale: float = 1.0
