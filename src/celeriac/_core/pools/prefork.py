@@ -48,6 +48,7 @@ from celeriac._core.pools.hosts import (
 )
 from celeriac._core.pools.meters import SHORT_S, ProcessMeter
 from celeriac._core.pools.slot_table import SUCCESSES_MAX, SlotTable
+from celeriac._core.pools.variables import isolated
 from celeriac._core.system.channels import RECEIVE_NOW, SIGNAL_CHECK_MS, poller_of
 from celeriac._core.wire.ipc import (
     DoneFrame,
@@ -82,8 +83,8 @@ class SlotRef(NamedTuple):
 class PreforkHost:
     """The main loop of one child, which runs jobs one after another on the thread that calls `serve`.
 
-    It is used by prefork children, by the main process of a solo worker, and by the threads of an embedded worker. All
-    jobs share the context variables of that thread.
+    It is used by prefork children, by the main process of a solo worker, and by the threads of an embedded worker. See
+    `celeriac._core.pools.variables` for what the jobs share of that thread's context variables.
 
     Args:
         sockets: The connection to the node.
@@ -95,7 +96,7 @@ class PreforkHost:
     def __init__(self, sockets: Sockets, slot_ref: SlotRef, perform: Performer, limits: ChildLimits) -> None:
         self._data, self._control = sockets
         self._slot_table, self._record = slot_ref
-        self._perform = perform
+        self._perform = isolated(perform)
         self._limits = limits
         self._is_limited = limits != ChildLimits()
 
@@ -236,7 +237,7 @@ class PreforkHost:
         if not jobs:
             return False
 
-        perform = self.plan_series(task)
+        perform = isolated(self.plan_series(task))
         slot_table = self._slot_table
         record = self._record
         waiting = self._waiting
