@@ -27,6 +27,7 @@ from celeriac._core.execution.preloads import preloads
 from celeriac._core.execution.thread_interrupts import ThreadShield
 from celeriac._core.logs.capture import capture_logs
 from celeriac._core.model.calls.policy import PoolPolicy, TaskPolicy
+from celeriac._core.model.runs.only_slot import watching_slot
 from celeriac._core.model.runs.run import Runnable
 from celeriac._core.model.runs.shield import shields
 from celeriac._core.model.runs.shutdown import watching_shutdown
@@ -192,7 +193,8 @@ class ThreadSpawner:
         job_slot.waiting = host.waiting
 
         try:
-            host.serve()
+            with watching_slot(lambda: [job_slot.run]):
+                host.serve()
             job_slot.close()
         except OSError:
             pass  # the node is gone

@@ -1,15 +1,17 @@
-"""Context variables that a task sets stay for the next task of its process; the worker's own do not."""
+"""The context variables that a task sets end with it, except for what a process sets up once."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from celeriac import Celeriac
 from support.waiting import SCALE
-from support.workers import running
+from support.workers import Site, running
 
 pytestmark = pytest.mark.slow
 
@@ -24,8 +26,81 @@ def call(app: Celeriac, task: str, *args: Any) -> Any:
     return app.send_task(f"process_jobs.{task}", args).get(timeout=20 * SCALE)
 
 
-def test_a_variable_stays_for_the_next_task(app: Celeriac) -> None:
-    assert [call(app, "swap_variable", value) for value in ("a", "b", "c")] == [None, "a", "b"]
+def test_a_variable_ends_with_its_task(app: Celeriac) -> None:
+    assert [call(app, "swap_variable", value) for value in ("a", "b", "c")] == [None, None, None]
+
+
+def test_a_variable_ends_with_its_task_in_a_backlog_of_short_tasks(app: Celeriac) -> None:
+    with app.batch():
+        results = [app.send_task("process_jobs.swap_variable", (number,)) for number in range(200)]
+    assert {result.get(timeout=20 * SCALE) for result in results} == {None}
+
+
+def test_a_flask_context_and_a_decimal_precision_from_the_first_task_stay(app: Celeriac) -> None:
+    assert [call(app, "use_lazy_setup") for _ in range(2)] == [["lazy", 50]] * 2
+
+
+def test_progress_from_the_thread_of_a_library_reaches_the_task(app: Celeriac) -> None:
+    assert call(app, "upload") == 50
+
+
+SITE_SOURCE = """
+from concurrent.futures import ThreadPoolExecutor
+
+from django.core.cache import caches
+from django.db import connection
+from django.utils import timezone
+
+from celeriac import Celeriac
+
+app = Celeriac("jobs")
+opened = []
+
+
+@app.task
+def export():
+    connection.ensure_connection()
+    opened.append((connection.connection, caches["default"]))
+    zone = timezone.get_current_timezone_name()
+    timezone.activate("Asia/Tokyo")
+    return zone, opened[0] == opened[-1]
+
+
+@app.task(bind=True)
+def upload(self):
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(self.progress, 1, 2).result()
+    return self.AsyncResult(self.request.id).state
+"""
+SITE_SETTINGS = """
+TIME_ZONE = "UTC"
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db", "CONN_MAX_AGE": None}}
+"""
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    (tmp_path / "jobs.py").write_text(SITE_SOURCE)
+    (tmp_path / "settings.py").write_text(SITE_SETTINGS)
+    with closing(Site(tmp_path, environment={"DJANGO_SETTINGS_MODULE": "settings"})) as site:
+        yield site
+
+
+def test_the_time_zone_of_django_ends_with_the_task_and_its_connections_and_caches_stay(site: Site) -> None:
+    site.start_worker("-c", "1")
+    assert [site.send("export").get(timeout=20 * SCALE) for _ in range(2)] == [["UTC", True]] * 2
+
+
+@pytest.mark.proof_variants("asyncio|gevent")
+@pytest.mark.parametrize(
+    ("pool", "slots", "state"),
+    [("threads", 1, "PROGRESS"), ("threads", 2, "PENDING"), ("asyncio", 1, "PROGRESS"), ("gevent", 1, "PROGRESS")],
+)
+def test_progress_from_a_thread_reaches_the_task_only_in_a_pool_with_one_slot(
+    site: Site, pool: str, slots: int, state: str
+) -> None:
+    site.start_worker("-P", pool, "-c", str(slots))
+    assert site.send("upload").get(timeout=20 * SCALE) == state
 
 
 def test_request_batch_and_permission_to_wait_end_with_the_task(app: Celeriac) -> None:

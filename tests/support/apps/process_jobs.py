@@ -5,6 +5,8 @@ import builtins
 import contextlib
 import contextvars
 import ctypes
+import decimal
+import functools
 import multiprocessing
 import multiprocessing.util
 import os
@@ -13,6 +15,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from celeriac import Celeriac, Task, current_task
@@ -145,6 +148,27 @@ def swap_variable(value):
     previous = application.get()
     application.set(value)
     return previous
+
+
+@functools.cache
+def set_up_once():
+    import flask
+
+    flask.Flask("lazy").app_context().push()
+    decimal.setcontext(decimal.Context(prec=50))
+    return flask.current_app
+
+
+@app.task
+def use_lazy_setup():
+    return set_up_once().name, decimal.getcontext().prec
+
+
+@app.task(bind=True)
+def upload(self):
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(self.progress, 1, 2).result()
+    return self.AsyncResult(self.request.id).progress().percent
 
 
 @app.task(bind=True)

@@ -15,20 +15,71 @@ def on_thread(function, *args):
         return executor.submit(function, *args).result(WAIT_S)
 
 
-@pytest.mark.parametrize("way", ["worker", "eager", "function", "body"])
-def test_progress_on_a_thread_without_the_context_raises(app, way):
+def progress_warnings(caplog):
+    return [record for record in caplog.records if "progress() stores nothing" in record.getMessage()]
+
+
+@pytest.mark.parametrize("way", ["two slots", "eager", "function", "body"])
+def test_progress_on_a_thread_that_cannot_tell_its_call_warns_once(app, way, caplog):
+    both_run = threading.Barrier(2 if way == "two slots" else 1)
+
     @app.task(bind=True)
     def convert(self):
-        with pytest.raises(RuntimeError, match="copy_context"):
-            on_thread(self.progress, 1, 2)
-        return "raised"
+        both_run.wait(WAIT_S)
+        on_thread(self.progress, 1, 2)
+        on_thread(self.progress, 2, 2)
+        both_run.wait(WAIT_S)
+        return "done"
 
-    if way == "worker":
-        with start_worker(app):
-            assert convert.delay().get(WAIT_S) == "raised"
+    if way == "two slots":
+        with start_worker(app, concurrency=2):
+            assert [result.get(WAIT_S) for result in (convert.delay(), convert.delay())] == ["done"] * 2
     else:
         calls = {"eager": lambda: convert.apply().get(), "function": convert, "body": convert.run}
-        assert calls[way]() == "raised"
+        assert calls[way]() == "done"
+    assert len(progress_warnings(caplog)) == 1
+
+
+def test_progress_on_a_thread_reaches_the_only_slot_if_that_runs_the_same_task(app, caplog):
+    @app.task(bind=True)
+    def other(self): ...
+
+    @app.task(bind=True)
+    def convert(self):
+        on_thread(self.progress, 1, 2)
+        on_thread(other.progress, 2, 2)
+        return self.AsyncResult(self.request.id).progress().percent
+
+    with start_worker(app):
+        assert convert.delay().get(WAIT_S) == 50
+    assert [record.args for record in progress_warnings(caplog)] == [(other.name,)]
+
+
+def test_progress_from_a_thread_that_outlives_the_body_does_not_replace_the_outcome(app):
+    stop = threading.Event()
+    has_reported = threading.Event()
+    threads = []
+
+    def report():
+        while not stop.is_set():
+            convert.progress(1, 2)
+            has_reported.set()
+
+    @app.task
+    def convert():
+        threads.append(threading.Thread(target=report))
+        threads[0].start()
+        has_reported.wait(WAIT_S)
+        raise KeyError("late")
+
+    with start_worker(app):
+        result = convert.delay()
+        try:
+            assert isinstance(result.get(WAIT_S, propagate=False), KeyError)
+        finally:
+            stop.set()
+            threads[0].join(WAIT_S)
+        assert app.AsyncResult(result.id).state == "FAILURE"
 
 
 def test_progress_on_a_thread_with_the_context_is_stored(app):

@@ -80,6 +80,8 @@ class RunOutput:
         is_from_worker = run.context.fields is not None and not run.context.is_eager
         self.may_buffer = is_from_worker and environment_of(run.context).virtual_clock is None
         """False in tests, which must not depend on the timing of a thread."""
+        self.body_lock = threading.RLock()
+        """Held by a library's thread while it stores progress. `finish` waits for it, so that the outcome comes last."""
 
         self._run = run
         self._app = cast("TaskLike", run.task).app
@@ -340,7 +342,8 @@ class RunOutput:
         """Store what is buffered, or log its loss, because the body has ended in `state`. May be called again."""
         if self._run.is_copy:
             return
-        self._state = state
+        with self.body_lock:
+            self._state = state
         if self._attempt_thread is not None:
             self._attempt_thread.join(_ATTEMPT_WAIT_S)
             self._attempt_thread = None

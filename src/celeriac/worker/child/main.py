@@ -27,10 +27,11 @@ import pkgutil
 import signal
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from types import FrameType
-from typing import NoReturn
+from typing import Any, NoReturn
+from weakref import WeakValueDictionary
 
 from msgspec import Struct
 
@@ -45,7 +46,8 @@ from celeriac._core.model.errors import (
     WorkerTerminate,
 )
 from celeriac._core.model.ports import Clock
-from celeriac._core.model.runs.context import RunEnvironment
+from celeriac._core.model.runs.context import Run, RunEnvironment
+from celeriac._core.model.runs.only_slot import watching_slot
 from celeriac._core.model.runs.run import Runnable
 from celeriac._core.model.runs.shutdown import watch_shutdown
 from celeriac._core.model.runs.task_exit import TerminateExit, TimeLimitExit
@@ -234,7 +236,7 @@ def serve_in_main(
     set_handler(SOFT_SIGNAL, on_signal)
     host.wait_for_jobs = wait_for_jobs or host.wait_for_jobs
 
-    with _process_signals(config.hostname, env.preload):
+    with _process_signals(config.hostname, env.preload), watching_slot(lambda: [slot.run]):
         on_start()
         capture_logs(lambda: slot.run)
         host.serve(measures=env.measures)
@@ -305,17 +307,28 @@ def _serve_slots(
         set_gc_threshold(_BATCH_GC_THRESHOLD)
     slot_range = SlotRange(*first, policy.slots)
 
-    with _custom_pool(policy, tasks) as custom:
-        make_runner: MakeRunner = partial(JobSlot, tasks, env)
+    # Even with one slot there are several runners: a task that waits for another keeps its own.
+    runners: WeakValueDictionary[int, JobSlot] = WeakValueDictionary()
+
+    def new_runner(kind: type[JobSlot], *arguments: Any) -> JobSlot:
+        runner = kind(tasks, env, *arguments)
+        runners[id(runner)] = runner
+        return runner
+
+    def runs() -> list[Run | None]:
+        return [runner.run for reference in runners.valuerefs() if (runner := reference()) is not None]
+
+    with _custom_pool(policy, tasks) as custom, watching_slot(runs) if policy.slots == 1 else nullcontext():
+        make_runner: MakeRunner = partial(new_runner, JobSlot)
         if custom is not None:
             make_runner = partial(PoolRunner, custom, make_runner)
         elif env.measures and policy.name not in GREEN_POOLS:  # greenlets share the clock of one thread
-            make_runner = partial(MeteredSlot, tasks, env)
+            make_runner = partial(new_runner, MeteredSlot)
 
         if policy.has_loop:
             from celeriac._core.pools.asyncio import AsyncioHost, RunnerFactory
 
-            factory = RunnerFactory(partial(JobSlot, tasks, env), partial(_is_coroutine, _coroutines_of(tasks)))
+            factory = RunnerFactory(partial(new_runner, JobSlot), partial(_is_coroutine, _coroutines_of(tasks)))
             host: AsyncioHost | ThreadsHost = AsyncioHost(sockets, slot_range, factory, limits)
         elif policy.name in GREEN_POOLS:
             from celeriac._core.pools.green import GreenHost
@@ -403,7 +416,8 @@ def _serve_prefork(
         with restored_on_reset(_ENDING_SIGNALS), _process_signals(env.run_environment.hostname, env.preload):
             capture_logs(lambda: slot.run)
             set_handler(SOFT_SIGNAL, on_soft_signal)
-            host.serve(measures=env.measures)
+            with watching_slot(lambda: [slot.run]):
+                host.serve(measures=env.measures)
     except _Terminating as terminating:
         # The node decides the task's final state when it learns of this death, and the supervisor kills the task's
         # subprocesses.
