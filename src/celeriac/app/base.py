@@ -580,7 +580,8 @@ class Celeriac(MissingAttributeHints):
             sig: The signature of the task.
             args: Positional arguments that go before those of the signature.
             kwargs: Further keyword arguments.
-            name: The entry's name. Defaults to the signature's repr. An earlier entry of that name is replaced.
+            name: The entry's name. Defaults to the signature's repr, whose secret arguments are masked where it is
+                shown. An earlier entry of that name is replaced.
             **opts: The fields `timezone`, `missed`, `deadline_s`, `overlap`, `jitter_s` and `enabled`, and any option
                 of `Task.apply_async`.
 
@@ -593,7 +594,9 @@ class Celeriac(MissingAttributeHints):
         fields = {"schedule": schedule, **fields_of_call(sig, args, kwargs, **opts), **policies}
         key = name or (repr(sig) if isinstance(sig, Mapping) else str(fields["task"]))
         if not name and self._celeriac.periodic_tasks.get(key, fields) != fields:
-            message = f"the periodic task {key} replaces an earlier one with the same signature; give each a name="
+            message = (
+                f"the periodic task {fields['task']} replaces an earlier one with the same signature; give each a name="
+            )
             warnings.warn(message, CeleriacWarning, stacklevel=2)
         self._celeriac.declare_periodic_task(key, fields)
         return key

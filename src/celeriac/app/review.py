@@ -7,13 +7,13 @@ from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
 from celeriac._client.options import autoretry_option
+from celeriac._client.periodic_names import shown_name
 from celeriac._client.protocols import AppInternalsLike, AppLike
 from celeriac._core.model.calls.options import CALL_OPTIONS
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.rules.options import advice_on_name, nearest
 from celeriac._core.runtime.dispatch import StartupSignal
 from celeriac._core.wire.serialization.registry import SERIALIZERS, find_serializer
-from celeriac._settings import Settings
 from celeriac._settings.default_store import Doubt
 from celeriac.app.annotations import ALL_TASKS
 from celeriac.schedules import describe_missing_minute
@@ -57,7 +57,7 @@ def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
         for name in signal.late_receivers():
             yield Remark(f"{name} is never called, because it was connected after {signal.name} was sent; {fix}")
 
-    yield from _review_settings(app.conf)
+    yield from _review_settings(app)
     for name, task in tasks.items():
         yield from (Remark(f"task {name}: {text}", task=name) for text in _review_task(app, task))
 
@@ -86,7 +86,8 @@ def _review_task_names(setting: str, names: Collection[str], tasks: Mapping[str,
             yield Remark(text, setting=setting)
 
 
-def _review_settings(conf: Settings) -> Iterator[Remark]:
+def _review_settings(app: AppLike) -> Iterator[Remark]:
+    conf = app.conf
     soft_s = conf.seconds("task_soft_time_limit")
     hard_s = conf.seconds("task_time_limit")
     if soft_s and hard_s and soft_s > hard_s:
@@ -102,7 +103,7 @@ def _review_settings(conf: Settings) -> Iterator[Remark]:
     for name, entry in (conf["beat_schedule"] or {}).items():
         schedule = entry.get("schedule") if isinstance(entry, Mapping) else None
         if mistake := describe_missing_minute(schedule):
-            yield Remark(f"the periodic task {name!r} {mistake}", setting="beat_schedule")
+            yield Remark(f"the periodic task {shown_name(app, name)!r} {mistake}", setting="beat_schedule")
 
 
 def _review_route_options(routes: Any) -> Iterator[str]:

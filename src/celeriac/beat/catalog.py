@@ -16,6 +16,7 @@ from typing import Any, Literal
 
 from msgspec import Struct, structs
 
+from celeriac._client.periodic_names import listed_name, with_shown_names
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.model.errors import CeleriacError, CeleriacWarning, EncodeError, ImproperlyConfigured
 from celeriac._core.model.ids import new_id
@@ -481,6 +482,12 @@ def needing_scheduler(entries: Sequence[EntryInfo]) -> list[str]:
     """Return the names of the entries that are due or will be. The built-in ones alone do not call for a scheduler."""
     names = (str(each.name) for each in entries if each.next_run_at or each.overdue_since)
     return [name for name in names if not name.startswith("celery.")]
+
+
+def as_shown(app: AppLike, info: EntryInfo) -> EntryInfo:
+    """Return an entry for display, without the secret arguments that its default name may have."""
+    error = info.error and with_shown_names(app, info.error)
+    return structs.replace(info, name=listed_name(app, info.name), error=error)
 
 
 def _with_call(task: TaskLike | Mapping[str, Any] | str, fields: Mapping[str, Any]) -> dict[str, Any]:

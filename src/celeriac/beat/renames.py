@@ -28,6 +28,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from celeriac._client.periodic_names import shown_name
 from celeriac.beat.store import PAUSED, EntryOrigin, ScheduleStore, decode_fields, entry_name_of, fingerprint_of
 from celeriac.schedules.entries import make_entry
 
@@ -82,13 +83,15 @@ def carry_over_pauses(store: ScheduleStore, declared: Mapping[str, Any]) -> None
         record_origin(store, declared, name)  # the entry may be renamed again
         store.entries.update([name], lambda each, row: row or store.sign(each, PAUSED))
         text = "Periodic task %r is paused, because it seems to be the paused %r renamed; `schedule resume` starts it"
-        log.warning(text, name, earlier_name, extra={"action": "beat.renamed"})
+        log.warning(
+            text, shown_name(store.app, name), shown_name(store.app, earlier_name), extra={"action": "beat.renamed"}
+        )
 
     gone_entries = _gone_entries(store, declared)
     for name, gone in gone_entries.items():
         if gone.changes:
             text = "Periodic task %r is no longer in the code; its stored changes (%s) are kept for a rollback"
-            log.warning(text, name, ", ".join(gone.changes), extra={"action": "beat.renamed"})
+            log.warning(text, shown_name(store.app, name), ", ".join(gone.changes), extra={"action": "beat.renamed"})
 
     # The origins are deleted, so that an entry from a later deploy inherits nothing. The stored changes stay, for
     # schedulers with the old code.

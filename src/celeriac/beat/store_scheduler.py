@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._client.periodic_names import shown_name, with_shown_names
 from celeriac._client.protocols import TaskLike
 from celeriac._core.model.errors import (
     BackendError,
@@ -267,7 +268,7 @@ class StoreScheduler(Scheduler):
         for name, fields in self._editable.take_edits(self._declared).items():
             if self.store.declared_by(self._row_of(name)) is None:
                 text = "Periodic task %r is stored, so scheduler.schedule cannot change it; use app.schedules"
-                logger.error(text, name, extra={"action": "beat.invalid"})
+                logger.error(text, shown_name(self.app, name), extra={"action": "beat.invalid"})
             else:
                 self._declare(name, fields)
 
@@ -432,7 +433,7 @@ class StoreScheduler(Scheduler):
         try:
             stored, refusal = self.store.verify(name, self._row_of(name))
             if refusal is not None:
-                logger.error("Ignored: %s", refusal, extra={"action": "beat.unverified"})
+                logger.error("Ignored: %s", with_shown_names(self.app, refusal), extra={"action": "beat.unverified"})
             fields = effective_fields(self._declared.get(name), stored)
             entry = None if fields is None else make_entry(name, fields, tasks, self.app)
             if entry is None or not entry.enabled:
@@ -443,15 +444,15 @@ class StoreScheduler(Scheduler):
             fingerprint = fingerprint_of(entry, zone)
         except Exception as exc:  # noqa: BLE001 - one entry must not stop the others
             text = str(exc) if isinstance(exc, InvalidEntry) else f"periodic task {name!r}: {exc!r}"
-            logger.error("Not scheduled: %s", text, extra={"action": "beat.invalid"})
+            logger.error("Not scheduled: %s", with_shown_names(self.app, text), extra={"action": "beat.invalid"})
             return None
 
         if entry.task not in tasks:
             text = "Periodic task %r: the task %s is not registered here; it is sent by name"
-            logger.warning(text, name, entry.task, extra={"action": "beat.unknown_task"})
+            logger.warning(text, shown_name(self.app, name), entry.task, extra={"action": "beat.unknown_task"})
         if entry.overlap == "skip" and self.store.local_file is not None:
             text = "Periodic task %r: overlap='skip' has no effect without a state store; set state_backend"
-            logger.warning(text, name, extra={"action": "beat.overlap_allowed"})
+            logger.warning(text, shown_name(self.app, name), extra={"action": "beat.overlap_allowed"})
 
         since = 0.0 if stored is None else stored.since
         if self._celery_file is not None:
@@ -576,7 +577,7 @@ class StoreScheduler(Scheduler):
                 plans.append(make_plan(active, now, seed))
             except Exception:  # noqa: BLE001 - a schedule may be user code
                 text = "Periodic task %r: its schedule raised an error"
-                logger.exception(text, active.entry.name, extra={"action": "beat.entry_failed"})
+                logger.exception(text, shown_name(self.app, active.entry.name), extra={"action": "beat.entry_failed"})
                 plans.append(_EntryPlan(active, active.cursor, runs=[], keep_s=0.0, check_at=now + _BROKEN_RETRY_S))
 
         self._skip_overlapping([plan for plan in plans if plan.runs and plan.active.entry.overlap == "skip"])
@@ -602,7 +603,8 @@ class StoreScheduler(Scheduler):
             if kept != plan.runs:
                 level = logging.INFO if run_id == plan.active.blocked_by else logging.WARNING
                 text = "Periodic task %r is skipped: its run %s has not finished"
-                logger.log(level, text, plan.active.entry.name, run_id.decode(), extra={"action": "beat.overlap"})
+                name = shown_name(self.app, plan.active.entry.name)
+                logger.log(level, text, name, run_id.decode(), extra={"action": "beat.overlap"})
                 plan.runs = kept
                 plan.active.blocked_by = run_id
 
@@ -650,7 +652,7 @@ class StoreScheduler(Scheduler):
         stays = entry.missed == "all" or isinstance(entry.schedule, clocked)
         if not active.has_warned_of_clock:
             active.has_warned_of_clock = True
-            warn_of_future_run(entry.name, recorded - now, resumes=not stays)
+            warn_of_future_run(shown_name(self.app, entry.name), recorded - now, resumes=not stays)
         if stays:
             return recorded
         cursor = min(active.cursor, now)
@@ -674,7 +676,7 @@ class StoreScheduler(Scheduler):
         )
         if plan.dropped and not self._is_failing:
             text = "Periodic task %r has missed runs, which are left out according to its policy (missed=%r)"
-            logger.warning(text, entry.name, entry.missed, extra={"action": "beat.missed"})
+            logger.warning(text, shown_name(self.app, entry.name), entry.missed, extra={"action": "beat.missed"})
 
         check_at = active.next_after(plan.cursor)
         # A run can be sent again until the next one replaces it, or for as long as all missed runs are sent.
@@ -730,7 +732,8 @@ class StoreScheduler(Scheduler):
                         self._apply(plan)
                 except BrokerRejected as exc:
                     text = "Periodic task %r was rejected by the broker: %s"
-                    logger.error(text, plan.active.entry.name, exc, extra={"action": "beat.not_sent"})
+                    name = shown_name(self.app, plan.active.entry.name)
+                    logger.error(text, name, exc, extra={"action": "beat.not_sent"})
 
         if any(plan.runs for plan in plans):
             self._report.clear("beat.unavailable")

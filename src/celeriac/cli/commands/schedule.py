@@ -15,11 +15,13 @@ import click
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from celeriac._client.periodic_names import listed_name, stored_name, with_shown_names
 from celeriac._core.model.times.iso import moment_at, parse_iso
 from celeriac._core.rules.options import with_reprs
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac._core.wire.saferepr import saferepr
 from celeriac.beat import EntryInfo, EntryNotFound, InvalidEntry, Schedules
+from celeriac.beat.catalog import as_shown
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand, CliGroup, json_option, suggest_task, without_none
 from celeriac.cli.failure import EXIT_DATA, EXIT_FAILED, EXIT_USAGE, CommandError
@@ -131,7 +133,7 @@ def _schedules(invocation: Invocation) -> Iterator[Schedules]:
     except EntryNotFound as exc:
         raise CommandError(str(exc), f"List them with: {suggest_command('schedule list')}", EXIT_FAILED) from exc
     except InvalidEntry as exc:
-        raise CommandError(str(exc), "Nothing was changed.", EXIT_DATA) from exc
+        raise CommandError(with_shown_names(app, str(exc)), "Nothing was changed.", EXIT_DATA) from exc
     finally:
         app.close()
 
@@ -150,17 +152,18 @@ def schedule(ctx: click.Context, /) -> None:
 def list_entries(invocation: Invocation, /, wants_json: bool) -> None:
     """List the periodic tasks, with times in the local time zone."""
     with _schedules(invocation) as schedules:
-        infos = schedules.list()
+        app = load_app(invocation)
+        stored = schedules.list()
+        infos = [as_shown(app, info) for info in stored]
         if wants_json:
-            click.echo(as_data.dump([_as_dict(load_app(invocation), info) for info in infos]))
+            click.echo(as_data.dump([_as_dict(app, info) for info in infos]))
         elif infos:
             _show(invocation, infos)
-            for warning in load_app(invocation)._celeriac.operations.health.of_schedules(infos)[:1]:
+            for warning in app._celeriac.operations.health.of_schedules(stored)[:1]:
                 notice(invocation, warning.text)
         else:
             click.echo("There are no periodic tasks.")
 
-        app = load_app(invocation)
         known = load_tasks(app)
         for info in infos:
             if info.entry is not None and (task := info.entry.task) not in app.tasks:
@@ -179,7 +182,7 @@ def add(invocation: Invocation, /, name: str, task: str, described: _EntryOption
     if "schedule" not in fields:
         raise CommandError("The schedule is missing.", "Give --every, --cron, --at or --solar.", EXIT_USAGE)
     with _schedules(invocation) as schedules:
-        _confirm("Added", schedules.add(name, task, replace=replace, **fields))
+        _confirm("Added", name, schedules.add(name, task, replace=replace, **fields))
 
 
 @schedule.command(cls=CliCommand)
@@ -190,11 +193,12 @@ def add(invocation: Invocation, /, name: str, task: str, described: _EntryOption
 def edit(invocation: Invocation, /, name: str, task: str | None, described: _EntryOptions) -> None:
     """Change a periodic task. `remove` undoes the changes to one in the code."""
     with _schedules(invocation) as schedules:
-        entry = schedules.get(name).entry
+        key = stored_name(load_app(invocation), name)
+        entry = schedules.get(key).entry
         fields = _fields(described, entry and entry.options)
         if task is not None:
             fields["task"] = task
-        _confirm("Changed", schedules.edit(name, **fields))
+        _confirm("Changed", name, schedules.edit(key, **fields))
 
 
 @schedule.command(cls=CliCommand)
@@ -203,9 +207,10 @@ def edit(invocation: Invocation, /, name: str, task: str | None, described: _Ent
 def pause(invocation: Invocation, /, name: str) -> None:
     """Stop sending a periodic task."""
     with _schedules(invocation) as schedules:
-        entry = schedules.get(name).entry
+        key = stored_name(load_app(invocation), name)
+        entry = schedules.get(key).entry
         was_paused = entry is not None and not entry.enabled
-        _confirm("Already paused:" if was_paused else "Paused", schedules.pause(name))
+        _confirm("Already paused:" if was_paused else "Paused", name, schedules.pause(key))
 
 
 @schedule.command(cls=CliCommand)
@@ -214,9 +219,10 @@ def pause(invocation: Invocation, /, name: str) -> None:
 def resume(invocation: Invocation, /, name: str) -> None:
     """Resume a paused periodic task, without the runs of the pause."""
     with _schedules(invocation) as schedules:
-        entry = schedules.get(name).entry
+        key = stored_name(load_app(invocation), name)
+        entry = schedules.get(key).entry
         was_enabled = entry is not None and entry.enabled
-        _confirm("Was not paused:" if was_enabled else "Resumed", schedules.resume(name))
+        _confirm("Was not paused:" if was_enabled else "Resumed", name, schedules.resume(key))
 
 
 @schedule.command(cls=CliCommand)
@@ -225,7 +231,8 @@ def resume(invocation: Invocation, /, name: str) -> None:
 def trigger(invocation: Invocation, /, name: str) -> None:
     """Run a periodic task now, and print the id of the call."""
     with _schedules(invocation) as schedules:
-        click.echo(schedules.trigger(name).id)
+        key = stored_name(load_app(invocation), name)
+        click.echo(schedules.trigger(key).id)
 
 
 @schedule.command(cls=CliCommand)
@@ -234,8 +241,9 @@ def trigger(invocation: Invocation, /, name: str) -> None:
 def remove(invocation: Invocation, /, name: str) -> None:
     """Remove a stored periodic task, or the changes to one in the code."""
     with _schedules(invocation) as schedules:
-        is_edited = name in {info.name for info in schedules.list() if info.source == "edited"}
-        schedules.remove(name)
+        key = stored_name(load_app(invocation), name)
+        is_edited = key in {info.name for info in schedules.list() if info.source == "edited"}
+        schedules.remove(key)
         click.echo(f"Restored {name} as it is in the code." if is_edited else f"Removed {name}.")
 
 
@@ -247,14 +255,16 @@ def sign(invocation: Invocation, /, names: Sequence[str]) -> None:
 
     def approve(name: str, fields: str, refusal: str | None) -> bool:
         """Ask whether to sign a stored entry. `refusal` says why its present signature is refused, if it is."""
-        if names and name not in names:
+        shown = listed_name(load_app(invocation), name)
+        if names and name not in names and shown not in names:
             return False
         # Quoted, because control characters could hide a part of a forged entry.
-        click.echo(f"{name!r} ({'trusted' if refusal is None else 'NOT TRUSTED'}): {fields!r}")
+        click.echo(f"{shown!r} ({'trusted' if refusal is None else 'NOT TRUSTED'}): {fields!r}")
         return click.confirm("Sign it?")
 
     with _schedules(invocation) as schedules:
-        click.echo(f"Signed: {', '.join(schedules.sign(approve)) or 'nothing'}")
+        signed = [listed_name(load_app(invocation), name) for name in schedules.sign(approve)]
+        click.echo(f"Signed: {', '.join(signed) or 'nothing'}")
 
 
 @schedule.command("next", cls=CliCommand)
@@ -266,15 +276,16 @@ def sign(invocation: Invocation, /, names: Sequence[str]) -> None:
 def next_runs(invocation: Invocation, /, name: str | None, count: int) -> None:
     """Show the coming runs of one periodic task, or of all, in local time."""
     with _schedules(invocation) as schedules:
+        app = load_app(invocation)
         if name is None:
             first = sorted((info.next_run_at.timestamp(), info.name) for info in schedules.list() if info.next_run_at)
             names = [each for _, each in first[:count]]
         else:
-            names = [name]
-            entry = schedules.get(name).entry
+            names = [stored_name(app, name)]
+            entry = schedules.get(names[0]).entry
             if entry is not None and not entry.enabled:
                 click.echo(f"{name} is paused. If it were resumed now, it would run at these times:")
-        runs = [(at.timestamp(), each, at) for each in names for at in schedules.next(each, count)]
+        runs = [(at.timestamp(), listed_name(app, each), at) for each in names for at in schedules.next(each, count)]
 
     for _, each, at in sorted(runs)[:count]:
         # If the entry's own time zone differs from the local one, the time is also shown in that zone.
@@ -288,8 +299,8 @@ def _local(moment: datetime | None) -> str:
     return "-" if moment is None else f"{moment_at(moment.timestamp(), None):{_TIME_FORMAT}}"
 
 
-def _confirm(action: str, info: EntryInfo) -> None:
-    click.echo(f"{action} {info.name}." + (f" Next run: {_local(info.next_run_at)}" if info.next_run_at else ""))
+def _confirm(action: str, name: str, info: EntryInfo) -> None:
+    click.echo(f"{action} {name}." + (f" Next run: {_local(info.next_run_at)}" if info.next_run_at else ""))
 
 
 def _plain(value: Any) -> Any:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
+from celeriac._client.periodic_names import stored_name, with_shown_names
 from celeriac._core.model.calls.hidden import masked_reprs
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.monitoring.search import Match, Search
 from celeriac._core.rules.options import with_reprs
 from celeriac._core.wire.saferepr import saferepr
-from celeriac.beat import EntryInfo
+from celeriac.beat import EntryInfo, InvalidEntry, Schedules
+from celeriac.beat.catalog import as_shown
 from celeriac.console.as_data import listed_arguments
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
@@ -26,7 +29,8 @@ def schedules(
 ) -> dict[str, Any]:
     """Return a page of the periodic tasks with their next runs. `after` is the ``next`` of the previous page."""
     infos = cluster.app._celeriac.schedules.list()
-    rest = [info for info in infos if after is None or str(info.name) > after]
+    shown = sorted((as_shown(cluster.app, info) for info in infos), key=lambda info: str(info.name))
+    rest = [info for info in shown if after is None or str(info.name) > after]
 
     # A `Search` is false if it has no words. `unreadable` counts the entries for which it cannot decide on a match.
     unreadable = 0
@@ -47,23 +51,37 @@ def schedules(
 @action("schedules/pause")
 def pause(cluster: Cluster, name: Name) -> dict[str, bool]:
     """Stop sending a periodic task."""
-    before = cluster.app._celeriac.schedules.get(name).entry
-    cluster.app._celeriac.schedules.pause(name)
+    with _entry_named(cluster, name) as (entries, key):
+        before = entries.get(key).entry
+        entries.pause(key)
     return {"has_changed": before is None or before.enabled}
 
 
 @action("schedules/resume")
 def resume(cluster: Cluster, name: Name) -> dict[str, bool]:
     """Resume a periodic task."""
-    before = cluster.app._celeriac.schedules.get(name).entry
-    cluster.app._celeriac.schedules.resume(name)
+    with _entry_named(cluster, name) as (entries, key):
+        before = entries.get(key).entry
+        entries.resume(key)
     return {"has_changed": before is None or not before.enabled}
 
 
 @action("schedules/trigger")
 def trigger(cluster: Cluster, name: Name) -> dict[str, Any]:
     """Send a periodic task now, and return its id."""
-    return {"id": cluster.app._celeriac.schedules.trigger(name).id}
+    with _entry_named(cluster, name) as (entries, key):
+        return {"id": entries.trigger(key).id}
+
+
+@contextmanager
+def _entry_named(cluster: Cluster, name: str) -> Iterator[tuple[Schedules, str]]:
+    """Give the schedules and the stored name of the entry that is shown as `name`. Errors quote the shown name."""
+    app = cluster.app
+    app._celeriac.load_tasks()
+    try:
+        yield app._celeriac.schedules, stored_name(app, name)
+    except InvalidEntry as exc:
+        raise InvalidEntry(with_shown_names(app, str(exc))) from None
 
 
 def _compare(cluster: Cluster, words: Search, info: EntryInfo) -> Match:
@@ -96,9 +114,8 @@ def _describe_entry(cluster: Cluster, info: EntryInfo) -> dict[str, Any]:
 
     if info.entry.enabled:
         with suppress(CeleriacError):  # it was removed or changed meanwhile
-            data["next_runs_at"] = [
-                at.timestamp() for at in cluster.app._celeriac.schedules.next(info.name, _NEXT_RUNS)
-            ]
+            runs = cluster.app._celeriac.schedules.next(stored_name(cluster.app, info.name), _NEXT_RUNS)
+            data["next_runs_at"] = [at.timestamp() for at in runs]
 
     return {
         **data,
