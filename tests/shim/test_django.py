@@ -52,6 +52,17 @@ def test_the_backends_of_django_celery_results_store_results_groups_and_chords(p
     ]
 
 
+def test_django_db_stores_the_real_arguments_and_a_context_variable_stays_as_in_celery(project):
+    site = project("django_site")
+    site.environment["CELERY_RESULT_BACKEND"] = "django-db"
+    site.run("python", "-m", "django", "migrate", "--settings", "mysite.settings")
+    assert site.run_with_worker("mysite", "python", "rerun_client.py").splitlines() == [
+        """"('s3cret',)" "{'device_token': 'phone-17'}\"""",
+        """"('s3cret',)" "hidden\"""",
+        "{'acme'}",
+    ]
+
+
 @pytest.fixture
 def commands_site(tmp_path, redis_url):
     """A site with results in ``django-db``. Its log `setups` has a line for each setup of Django."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 from weakref import WeakSet
 
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.calls.call import Call
 from celeriac._core.model.calls.hidden import SECRETS, HiddenArguments, hidden_from_programs, in_signatures
+from celeriac._core.model.marks.internal_tasks import ITEM_TASKS
 from celeriac._core.wire.saferepr import DEPTH_MAX, saferepr
 from celeriac._settings.serializers import hidden_by_settings
 
@@ -54,6 +56,12 @@ def hidden_of(app: AppLike, name: str, *, has_positional: bool = True) -> Hidden
     return hidden or SECRETS
 
 
+def hidden_of_known(app: AppLike, name: str) -> HiddenArguments | None:
+    """Like `hidden_of`, for a sender, which imports no task modules. None stands for `SECRETS`."""
+    task = app.tasks.get(name)
+    return None if task is None else task._celeriac.policy.hidden
+
+
 def shown_reprs(hidden: HiddenArguments, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[str, str]:
     """Return the `repr` of a call's arguments without what is hidden, also in the fields of objects."""
     args, kwargs = hidden.in_values(args, kwargs, DEPTH_MAX)
@@ -61,10 +69,13 @@ def shown_reprs(hidden: HiddenArguments, args: Sequence[Any], kwargs: Mapping[st
 
 
 def with_hidden(hidden: HiddenArguments, call: Call) -> Call:
-    """Return a call with the `argsrepr` and `kwargsrepr` that hide its arguments, unless it has its own."""
+    """Return a call whose `argsrepr` and `kwargsrepr` lack what the settings hide, unless it has its own."""
     if hidden.is_all:
         return hidden.in_fields(call)
-    args, kwargs = shown_reprs(hidden, call.args, call.kwargs)
+    if hidden.configured is None:
+        return call
+
+    args, kwargs = shown_reprs(hidden.configured, call.args, call.kwargs)
     return replace(
         call,
         argsrepr=args if call.argsrepr is None else call.argsrepr,
@@ -73,19 +84,16 @@ def with_hidden(hidden: HiddenArguments, call: Call) -> Call:
 
 
 def with_hidden_signatures(app: AppLike, call: Call) -> Call:
-    """Return a call from `with_hidden` whose texts also lack the secrets of the signatures among its arguments."""
+    """Return a call from `with_hidden` whose texts also lack what the settings hide of the signatures in its arguments."""
     args = call.argsrepr or ""
     kwargs = call.kwargsrepr or ""
     if "'task': " not in args and "'task': " not in kwargs:  # `with_hidden` shows a signature as a dictionary
         return call
 
-    def hidden_of_known(name: str) -> HiddenArguments | None:
-        task = app.tasks.get(name)  # a sender imports no task modules
-        return None if task is None else task._celeriac.policy.hidden
+    def configured_of(name: str) -> HiddenArguments | None:
+        return hidden_from_programs(hidden_of_known(app, name))
 
-    return replace(
-        call, argsrepr=in_signatures(hidden_of_known, args), kwargsrepr=in_signatures(hidden_of_known, kwargs)
-    )
+    return replace(call, argsrepr=in_signatures(configured_of, args), kwargsrepr=in_signatures(configured_of, kwargs))
 
 
 def hide_in_answer(app: AppLike, command: str, answer: Any, *, is_shown: bool) -> None:
@@ -103,6 +111,15 @@ def hide_in_answer(app: AppLike, command: str, answer: Any, *, is_shown: bool) -
         else:
             hidden = hidden_of(app, str(item["name"]), has_positional=item["args"] not in ("()", "[]", [], None))
             _hide_in_call(item, hidden if is_shown else hidden_from_programs(hidden))
+            if is_shown and item["name"] in ITEM_TASKS:
+                item["kwargs"] = _without_items(app, item["kwargs"])
+
+
+def _without_items(app: AppLike, kwargs: Any) -> Any:
+    """Mask the items in the keyword arguments of a map, or in their text, if its task has a hidden parameter."""
+    text = kwargs if isinstance(kwargs, str) else saferepr(kwargs)
+    masked = in_signatures(partial(hidden_of, app), text)
+    return kwargs if masked == text else masked
 
 
 def _hide_in_call(described: dict[str, Any], hidden: HiddenArguments | None) -> None:

@@ -7,10 +7,13 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from copy import copy
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from celeriac._client.hidden import hidden_of_known
 from celeriac._client.other_brokers import producer_for
 from celeriac._client.producer import MessageProducer
+from celeriac._core.model.calls.hidden import masked_reprs
 from celeriac._core.model.errors import OperationalError
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Bus
@@ -171,22 +174,27 @@ def make_sent_event_publisher(app: Celeriac, producer: MessageProducer) -> Calla
     def publish(messages: Sequence[Message]) -> None:
         for message in messages:
             try:
-                dispatcher.send("task-sent", **_sent_fields(message))
+                dispatcher.send("task-sent", **_sent_fields(app, message))
             except Exception as exc:  # noqa: BLE001 - the task was sent, so a lost event must not fail the call
                 log.warning("Could not send a task-sent event: %s", exc, extra={"action": "sent_event_lost"})
 
     return publish
 
 
-def _sent_fields(message: Message) -> dict[str, Any]:
+def _sent_fields(app: Celeriac, message: Message) -> dict[str, Any]:
     headers: dict[str, Any] = json.loads(message.headers or b"{}")
+    args = headers.get("argsrepr")
+    kwargs = headers.get("kwargsrepr")
+    if isinstance(args, str) and isinstance(kwargs, str):  # protocol 1 has neither
+        args, kwargs = masked_reprs(partial(hidden_of_known, app), message.task, args, kwargs)
+
     return {
         "uuid": message.id,
         "root_id": headers.get("root_id"),
         "parent_id": headers.get("parent_id"),
         "name": headers.get("shadow") or message.task,
-        "args": headers.get("argsrepr"),
-        "kwargs": headers.get("kwargsrepr"),
+        "args": args,
+        "kwargs": kwargs,
         "retries": headers.get("retries") or 0,
         "eta": headers.get("eta"),
         "expires": headers.get("expires"),

@@ -2,12 +2,13 @@
 
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pydantic
 import pytest
 
-from celeriac import Celeriac, durable
+from celeriac import Celeriac, durable, xstarmap
 from celeriac._core.model.calls.hidden import MASK, SECRETS, HiddenArguments
 from celeriac._core.monitoring.history.runs import TaskRun
 from celeriac._core.monitoring.history.writer import HistoryWriter
@@ -16,7 +17,7 @@ from celeriac.exceptions import CeleriacWarning, NoEffectWarning
 from celeriac.testing import Sandbox
 from support.console import runs_of, serving
 from support.paths import APPS
-from support.waiting import WAIT_S
+from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
 pytestmark = pytest.mark.slow
@@ -49,25 +50,67 @@ def test_secret_names_are_masked_as_keys_and_fields_and_others_are_not(hidden):
         assert is_shown == {name in OTHER_NAMES.split()}, name
 
 
-def test_the_sender_masks_the_headers_and_the_task_gets_the_values(app):
-    log_in = app.task(name="log_in")(lambda name, password: password)
-    request = app.task(name="request")(lambda options: options)
-    with Sandbox(app) as sandbox:
-        assert (log_in.delay("ann", SECRET).get(), request.delay(OPTIONS).get()) == (SECRET, OPTIONS)
-        assert [call.headers["argsrepr"] for call in sandbox.sent] == [
-            repr(("ann", MASK)),
-            repr(({"headers": {"Authorization": MASK}, "max_tokens": 4711},)),
-        ]
+@pytest.mark.parametrize(("hidden", "pin"), [([], "1234"), (["pin"], MASK)])
+def test_a_program_reads_the_values_back_except_those_that_the_app_hides(app, hidden, pin):
+    app.conf.update(task_hidden_arguments=hidden, result_extended=True)
+
+    @app.task(bind=True)
+    def log_in(self, password, **options):
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        return self.request.argsrepr, self.request.kwargsrepr
+
+    with Sandbox(app):
+        result = log_in.delay(SECRET, token=SECRET, pin="1234")
+        assert result.get() == [repr((SECRET,)), repr({"token": SECRET, "pin": pin})]
+        assert (result.args, result.kwargs) == ([SECRET], {"token": SECRET, "pin": "1234"})
+        assert log_in.apply_async([SECRET], argsrepr="(hidden,)").get()[0] == "(hidden,)"
 
 
-def test_nothing_that_people_read_shows_what_a_sender_has_left_open(site):
+@pytest.mark.parametrize("body", [lambda self, password: self.retry(), lambda self, **options: self.retry()])
+def test_the_error_after_the_last_retry_quotes_no_secret(app, body):
+    log_in = app.task(name="log_in", bind=True, max_retries=0)(body)
+    with Sandbox(app):
+        text = str(log_in.delay(password=SECRET).get(propagate=False))
+    assert (MASK in text, SECRET in text) == (True, False)
+
+
+def test_the_event_of_a_sent_task_shows_no_secret(app):
+    app.conf.task_send_sent_event = True
+    log_in = app.task(name="log_in")(lambda name, password: None)
+    events = []
+    receiver = app.events.Receiver(handlers={"task-sent": events.append})
+    with ThreadPoolExecutor(1) as threads:
+        capture = threads.submit(receiver.capture, limit=1, timeout=WAIT_S, wakeup=False)
+        eventually(lambda: receiver.is_listening)
+        log_in.apply_async(("ann", SECRET), queue="sent")
+        capture.result()
+    assert [event["args"] for event in events] == [repr(("ann", MASK))]
+
+
+def test_the_items_of_a_map_are_masked_only_if_its_task_has_a_secret_parameter(app):
+    app.conf.task_default_queue = "maps"
+    log_in = app.task(name="log_in")(lambda name, password: None)
+    add = app.task(name="add")(lambda x, y: None)
+    log_in.starmap([("ann", SECRET)]).delay()
+    log_in.chunks([("ann", SECRET)], 1).delay()
+    add.starmap([(1, 4711)]).delay()
+
+    texts = [waiting.message.kwargs for waiting in app.operations.queues.peek("maps")]
+    assert [(SECRET in text, MASK in text, "4711" in text) for text in texts] == [
+        (False, True, False),
+        (False, True, False),
+        (False, False, True),
+    ]
+
+
+def test_nothing_that_people_read_shows_a_secret(site):
     def send(task, *args, **options):
-        # As Celery does, this leaves the values in the headers.
-        reprs = {"argsrepr": repr(args), "kwargsrepr": "{}"}
-        return site.app.send_task(f"login_jobs.{task}", args, headers=reprs, **options)
+        return site.app.send_task(f"login_jobs.{task}", args, **options)
 
     worker = site.start_worker("-c", "1", "-l", "info", "--log-json")
     failed = [send("sign_up", "ann", SECRET), send("request", OPTIONS)]
+    failed.append(xstarmap(site.app.signature("login_jobs.sign_up"), [("ann", SECRET)], app=site.app).delay())
     delayed = [send("sign_up", "ann", SECRET, countdown=3600), send("request", OPTIONS, countdown=3600)]
     waiting = site.app._celeriac.producer.broker().admin.peek("celery", 9, "delayed")
     assert [SECRET.encode() in each.message.headers for each in waiting] == [True, True]
@@ -75,7 +118,8 @@ def test_nothing_that_people_read_shows_what_a_sender_has_left_open(site):
         site.app.schedules.add("often", "login_jobs.request", 3600, args=(OPTIONS,))
     for result in failed:
         assert result.get(WAIT_S, propagate=False).args == (len(SECRET),)
-        assert MASK in runs_of(site.app, result.id)[0].args
+        run = runs_of(site.app, result.id)[0]
+        assert MASK in run.args + run.kwargs
 
     commands = ["failures list --json", "history --json", "inspect scheduled", "schedule list --json"]
     commands += [f"task {result.id}" for result in (*failed, *delayed)]

@@ -13,7 +13,6 @@ from typing import Any
 from celeriac._core.logs.setup import write_info
 from celeriac._core.model import states
 from celeriac._core.model.calls.call import RequestFields, RequestLabels
-from celeriac._core.model.calls.hidden import SECRETS
 from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Head, Message
 from celeriac._core.model.runs.context import Run
@@ -316,7 +315,7 @@ def _text(error: BaseException | None) -> str:
 
 
 def _data(fields: RequestLabels | RequestFields, **more: Any) -> dict[str, Any]:
-    args, kwargs = SECRETS.in_reprs(fields.argsrepr, fields.kwargsrepr)  # the sender may not have masked them
+    args, kwargs = fields.shown_reprs()
     return {
         "id": fields.id,
         "name": fields.shadow or fields.task,

@@ -34,7 +34,7 @@ import msgspec
 from msgspec import UNSET
 
 from celeriac._core.model.calls.call import Call, Linked, RequestFields, RequestLabels
-from celeriac._core.model.calls.hidden import ALL_HIDDEN, SECRETS, may_name_secret
+from celeriac._core.model.calls.hidden import ALL_HIDDEN
 from celeriac._core.model.errors import DecodeError, EncodeError
 from celeriac._core.model.message import OWN_NAME_START, Head, Message
 from celeriac._core.model.ports import Serializer
@@ -200,10 +200,6 @@ def _header_fields(call: Call, compression: str | None) -> HeaderFields:
         argsrepr = saferepr(call.args) if call.args else "()"  # also for an empty list, as in Celery
     if kwargsrepr is None:
         kwargsrepr = "{}" if type(call.kwargs) is dict and not call.kwargs else saferepr(call.kwargs)
-
-    has_names = kwargsrepr != "{}" or ":" in argsrepr or "=" in argsrepr  # it saves most calls the function call
-    if has_names and may_name_secret(argsrepr, kwargsrepr):
-        argsrepr, kwargsrepr = SECRETS.in_reprs(argsrepr, kwargsrepr)
 
     # In the order of the fields: Python passes more than 15 keywords in a dict, which makes this call 7 times as slow.
     return HeaderFields(

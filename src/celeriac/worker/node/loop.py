@@ -31,6 +31,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from functools import partial
 from math import inf
 
 from msgspec import Struct
@@ -44,8 +45,9 @@ from celeriac._core.engine.interrupts import limits_of
 from celeriac._core.engine.state import EngineState, InFlightJob
 from celeriac._core.execution.failures import final_record
 from celeriac._core.logs import tasks as log_tasks
-from celeriac._core.model.calls.hidden import SECRETS, may_name_secret
+from celeriac._core.model.calls.hidden import masked_head, may_name_secret
 from celeriac._core.model.errors import SchemaTooNew
+from celeriac._core.model.marks.internal_tasks import ITEM_TASKS
 from celeriac._core.model.message import Ack, Bury, Delivery, Head, Receipt, Record, Settlement, Verdict, history_of
 from celeriac._core.model.states import STARTED, SUCCESS
 from celeriac._core.pools.memory_limits import MemoryWatch, memory_limits_of
@@ -146,10 +148,10 @@ class Node:
         self._config = context.config
         self._clock = context.clock
         self._state = context.state
-        self._secret_tasks = {
-            name: task.hidden for name, task in context.state.tasks.items() if task.hidden and task.hidden.has_parameter
+        self._secret_tasks = ITEM_TASKS | {
+            name for name, task in context.state.tasks.items() if task.hidden and task.hidden.has_parameter
         }
-        """What to hide of each task that declares a parameter with a secret name."""
+        """The tasks that may have a secret among their positional arguments or their items."""
         self._pool = context.pool
         self._claimed_deliveries = context.claimed_deliveries
         self._consumer = services.consumer
@@ -680,12 +682,12 @@ class Node:
         """Decode the head of a delivery, hide its arguments, and apply the revocations that only this node knows."""
         try:
             head = delivery.head or decode_head(delivery.message, self._config.results.accept)
-            if self._config.hidden:
-                hidden = hidden_in_worker(self._config, self._context.tasks, head.task)
-                if hidden:
-                    head = hidden.in_fields(head)  # its sender may not have hidden them
-            elif head.task in self._secret_tasks or may_name_secret(head.argsrepr, head.kwargsrepr):
-                head = self._secret_tasks.get(head.task, SECRETS).in_fields(head)
+            if (
+                self._config.hidden
+                or head.task in self._secret_tasks
+                or may_name_secret(head.argsrepr, head.kwargsrepr)
+            ):
+                head = masked_head(partial(hidden_in_worker, self._config, self._context.tasks), head)
         except Exception as exc:  # noqa: BLE001 - no malformed message may end the node
             log_tasks.message_unreadable(delivery.message.id, delivery.message.task, exc)
             return ev.Arrival(delivery, None, str(exc))

@@ -17,6 +17,7 @@ from typing import Any, Union
 
 from msgspec import Struct
 
+from celeriac._core.model.calls.hidden import SECRETS
 from celeriac._core.model.message import Priority, Routing
 from celeriac._core.model.workflows.canvas import Expression
 
@@ -100,6 +101,10 @@ class RequestLabels(Struct, frozen=True, gc=False):
     argsrepr: str = ""
     kwargsrepr: str = ""
 
+    def shown_reprs(self) -> tuple[str, str]:
+        """Return `argsrepr` and `kwargsrepr` as people may read them."""
+        return SECRETS.in_reprs(self.argsrepr, self.kwargsrepr)
+
 
 class RequestFields(Struct, frozen=True, gc=False):
     """The decoded contents of a task message, from which a worker runs the task and builds its `request`.
@@ -152,6 +157,12 @@ class RequestFields(Struct, frozen=True, gc=False):
     """The exchange and the routing key that the sender used, or None if it named only the queue."""
     cancel_scope: str | None = None
     """See `Call.cancel_scope`."""
+    masked_reprs: tuple[str, str] | None = None
+    """The texts of the arguments that a worker shows, if it takes the task's parameters to mask them."""
+
+    def shown_reprs(self) -> tuple[str, str]:
+        """Return `argsrepr` and `kwargsrepr` as people may read them."""
+        return self.masked_reprs or SECRETS.in_reprs(self.argsrepr, self.kwargsrepr)
 
     @property
     def is_linked(self) -> bool:

@@ -2,7 +2,8 @@
 
 A name is secret if `task_hidden_arguments` has it, or if it is one of the built-in names, such as ``password``. The
 built-in names are a guess, which ``page_token`` fits too. They therefore mask only what people read, and never a value
-that a program gets and may send again (`hidden_from_programs`).
+that a program gets and may send again (`hidden_from_programs`). That includes the headers `argsrepr` and `kwargsrepr`,
+which some result backends store as the arguments. Whatever shows those texts has to mask them, with `masked_reprs`.
 
 A task whose policy hides something leaves the short path of plain jobs. Without the setting, only a task that declares
 a parameter with a built-in name has such a policy. The texts of all other calls are masked by `SECRETS`.
@@ -18,6 +19,8 @@ from typing import Any, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._core.model.message import Head
+
 MASK = "********"
 ENCRYPTED_TEXT = "<encrypted>"
 """Shown instead of an encrypted task's data. `hides_all` recognizes it as the `argsrepr` of a call."""
@@ -32,6 +35,8 @@ _TOKEN = re.compile(r"""('(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?)(: )?|(\w+)(=)?|[
 or a comma. A string may lack its closing quote, because the text may be cut off."""
 _SIGNATURE = re.compile(r"""'task': '([^']+)', 'args': (?=[(\[])|(?<![\w.])([\w.]+)(?=\()""")
 """What precedes the arguments of a signature, as a dictionary or as in ``shop.pay(7)``. A group has the task's name."""
+_MAP_METHOD = re.compile(r"\.(?:star)?map$")
+"""What follows the task's name in the `repr` of a map, as in ``shop.pay.starmap([(7, 'eur')])``."""
 
 _Described = TypeVar("_Described", bound=Struct)
 
@@ -154,31 +159,43 @@ class HiddenArguments(Struct, frozen=True):
 ALL_HIDDEN = HiddenArguments(".*", is_all=True)
 SECRETS = HiddenArguments(_BUILT_IN_NAMES)
 """What is hidden of every task without any setting."""
+_MAP_ITEMS = HiddenArguments("it")
+"""Hides the items of a map, whose keyword arguments are ``{'task': shop.pay(), 'it': [(7, 'eur')]}``."""
 
 
 HiddenOf = Callable[[str], HiddenArguments | None]
-"""Returns what to hide of the task with a name."""
+"""Returns what to hide of the task with a name. None stands for `SECRETS`."""
 
 
 def masked_reprs(hidden_of: HiddenOf, task: str, args: str, kwargs: str) -> tuple[str, str]:
     """Return the `repr` of a call's arguments without what is hidden, also of the signatures among them."""
-    hidden = hidden_of(task)
-    if hidden is not None:
-        args, kwargs = hidden.in_reprs(args, kwargs)
+    args, kwargs = (hidden_of(task) or SECRETS).in_reprs(args, kwargs)
     return in_signatures(hidden_of, args), in_signatures(hidden_of, kwargs)
+
+
+def masked_head(hidden_of: HiddenOf, head: Head) -> Head:
+    """Return a copy of a head with its `masked_reprs`."""
+    args, kwargs = masked_reprs(hidden_of, head.task, head.argsrepr, head.kwargsrepr)
+    return replace(head, argsrepr=args, kwargsrepr=kwargs)
 
 
 def in_signatures(hidden_of: HiddenOf, text: str) -> str:
     """Mask the positional arguments of each signature in a `repr` whose task has a hidden parameter.
 
-    All of them are masked, because arguments that are given later come first, and shift the others.
+    All of them are masked, because arguments that are given later come first, and shift the others. The items of a map
+    of such a task are its positional arguments too.
     """
+    has_secret_task = False
     # From the last to the first, so that a change does not move those that are left.
     for found in reversed([*_SIGNATURE.finditer(text)]):
-        hidden = hidden_of(found[1] or found[2])
+        hidden = hidden_of(found[1] or _MAP_METHOD.sub("", found[2]))
         if hidden is not None and (hidden.positions or hidden.rest_from is not None):
             rest, _ = replace(hidden, rest_from=0).in_reprs(text[found.end() :], "")
             text = text[: found.end()] + rest
+            has_secret_task = True
+
+    if has_secret_task:
+        _, text = _MAP_ITEMS.in_reprs("", text)
     return text
 
 

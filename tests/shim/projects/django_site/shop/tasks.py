@@ -1,10 +1,13 @@
 import os
 
 import os
+from contextvars import ContextVar
 from celery import shared_task, signals
 from celery.contrib.django.task import DjangoTask
 from django.db import connection, transaction
 from django_celery_results.models import TaskResult
+
+tenant = ContextVar("tenant", default=None)
 
 
 @signals.worker_init.connect
@@ -22,6 +25,18 @@ def finds_an_open_connection():
 @shared_task
 def add(x, y):
     return x + y
+
+
+@shared_task
+def push(password, device_token):
+    pass
+
+
+@shared_task
+def swap_tenant(name):
+    previous = tenant.get()
+    tenant.set(name)
+    return previous
 
 
 @shared_task
