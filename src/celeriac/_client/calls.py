@@ -136,6 +136,8 @@ def make_call(
             now = app._celeriac.times.wall()
 
         call = prepare(defaults, args, kwargs, placed_options, parent, now, new_id)
+        if call.queue == defaults.router.undeclared_default and is_sent:
+            defaults.router.refuse_default(call.exchange)
         if "task_id" in options:
             # A follow-up that passes a custom `apply_async` shows only by its option ``add_to_parent``.
             is_step = is_follow_up or (is_in_task and not options.get("add_to_parent", True))

@@ -207,6 +207,17 @@ def test_a_queue_given_as_an_object_need_not_be_in_the_settings():
     assert app.conf.derived(make_entities).queue("orders").main_exchange == TASKS
 
 
+def test_a_queue_that_is_listed_several_times_keeps_all_its_bindings():
+    mail = Queue("notify", TASKS, routing_key="mail.#", alias="old")
+    push = Queue("notify", bindings=(Binding(TASKS, "push.#"),))
+    app = make_app(task_queues=[mail, push, mail, Queue("notify", TASKS, routing_key="sms.#", max_length=5)])
+    entities = app.conf.derived(make_entities)
+    assert sorted(key for _, key, _ in entities.bound_to("tasks")) == ["mail.#", "push.#", "sms.#"]
+    assert entities.queue("old") is entities.queue("notify")
+    assert entities.queue("notify").max_length == 5
+    assert sent(app, queue="notify")[1:] == ("tasks", "sms.#")
+
+
 def test_a_queue_that_may_not_be_made_is_refused_by_name_but_not_by_its_alias():
     app = make_app(task_queues=[Queue("a", alias="alpha")], task_create_missing_queues=False)
     assert sent(app, queue="alpha") == ("a", "", "")

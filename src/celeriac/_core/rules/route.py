@@ -119,6 +119,8 @@ class Router:
         self._routers: list[RouterFunction | _Table] = [_router(item) for item in _as_list(routes)]
         self.is_static = all(isinstance(router, _Table) for router in self._routers)
         """Whether routes depend only on the task name."""
+        self.undeclared_default = None if create_missing or self._declares(default_queue) else default_queue
+        """The default queue, if no call may be sent to it. See `refuse_default`."""
 
     def exact_names(self) -> list[str]:
         """Return the task names that the routing tables give in full, and not as patterns."""
@@ -167,7 +169,7 @@ class Router:
         """Return the destination for resolved call options.
 
         Raises:
-            QueueNotFound: The queue is undeclared and may not be created.
+            QueueNotFound: The options name a queue that is undeclared and may not be created.
             TypeError, ValueError: The queue or the exchange is invalid.
             NotImplementedError: The broker does not support the exchange.
         """
@@ -259,19 +261,34 @@ class Router:
         """Return the name of a queue that is given by name or alias."""
         return self._entities.queue(queue).name if self._entities.knows(queue) else queue
 
+    def refuse_default(self, exchange: str) -> None:
+        """Raise QueueNotFound for a call that is about to be sent, and whose queue is `undeclared_default`.
+
+        `address_of` cannot do that: it also gives the defaults of tasks whose calls each name a queue, or run eagerly.
+        If the call names an `exchange`, its queue is only a label, and nothing is raised.
+        """
+        usual = self._to_queue(self._entities.queue(self.default_queue), None, {})
+        if exchange in ("", usual.exchange):
+            raise QueueNotFound(self.describe_undeclared(self.default_queue))
+
+    def describe_undeclared(self, name: str) -> str:
+        """Return the error for a queue that is undeclared and may not be created."""
+        text = (
+            f"queue {name!r} is not in task_queues ({', '.join(self.queues)}) and "
+            "task_create_missing_queues is False; add it there or choose one of these"
+        )
+        return f"{text}, in task_routes or as task_default_queue" if name == self.default_queue else text
+
     def _known(self, value: Any, is_named: bool = True) -> Queue:
         """Return the queue for a name or an object, and register it if it is new.
 
-        `is_named` is False for the default queue, which need not be declared even if missing queues are refused.
+        `is_named` is False for the default queue, which `refuse_default` checks.
         """
         name = queue_name(value, "queue")
         is_there = self._entities.knows(name)
         must_be_declared = is_named and not self.create_missing
         if must_be_declared and not self._declares(name):
-            raise QueueNotFound(
-                f"queue {name!r} is not in task_queues ({', '.join(self.queues)}) and "
-                "task_create_missing_queues is False; add it there or choose one of these"
-            )
+            raise QueueNotFound(self.describe_undeclared(name))
 
         try:
             is_new_queue_object = not isinstance(value, str) and not is_there and hasattr(value, "exchange")

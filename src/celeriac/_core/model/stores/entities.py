@@ -189,7 +189,8 @@ class Entities:
     """An app's queues and exchanges with defaults applied, and the defaults for undeclared ones. Thread-safe.
 
     Args:
-        queues: The declared queues. A missing exchange or routing key is filled in.
+        queues: The declared queues. A missing exchange or routing key is filled in. A queue that is listed several times
+            has the options of its last entry, and the bindings of all.
         default_exchange: The exchange of queues that name none.
         default_routing_key: The routing key of queues that name none.
         missing_kind: The type of undeclared queues, classic or quorum.
@@ -218,7 +219,18 @@ class Entities:
         self._queues: dict[str, Queue] = {}
         self._exchanges: dict[str, Exchange] = {}
         for queue in queues:
-            self.add(queue)
+            self._add_listed(queue)
+
+    def _add_listed(self, queue: Queue) -> None:
+        """Register a declared queue. It keeps the bindings and the aliases of earlier entries with its name."""
+        earlier = self._queues.get(queue.name)
+        added = self.add(queue)
+        if earlier is None or earlier.name != queue.name:  # the second is an alias of another queue
+            return
+
+        further = [Binding(*each) for each in earlier.all_bindings if each not in added.all_bindings]
+        joined = replace(added, bindings=(*added.bindings, *further))
+        self._queues.update({name: joined for name, known in self._queues.items() if known.name == queue.name})
 
     def add(self, queue: Queue) -> Queue:
         """Register a queue under its name and alias, and return it with defaults applied."""
