@@ -13,8 +13,10 @@ import click
 
 from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.errors import BackendError, ImproperlyConfigured
+from celeriac._core.model.stores.urls import mask_url
 from celeriac._core.rules.wording import counted
 from celeriac._core.runtime.plain_text import escape_controls
+from celeriac._settings.addresses import broker_url
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations, report_missing_database
 from celeriac.cli.bulk import BulkOptions, BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
@@ -105,7 +107,8 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float
         click.echo(as_data.dump([as_data.queue_to_dict(each) for each in stats]))
         return 0
     if not stats:
-        click.echo("There are no queues yet: nothing was sent, or it was sent to another broker.")
+        # Most brokers list only the queues that have messages, so an idle one looks like one with a wrong URL.
+        click.echo(escape_controls(f"No queue of {mask_url(str(broker_url(app.conf)))} has tasks."))
         return 0
 
     from celeriac.cli.output.tables import make_display, show_depths
@@ -566,12 +569,12 @@ def _dump_pauses(names: Sequence[str], key: str | None, *, is_paused: bool) -> N
 
 
 def _warn_if_unknown(operations: Operations, queue: str) -> bool:
-    """Warn if a queue has never been used, because its name is then probably a typo. Return True if it has warned."""
+    """Warn if neither the broker nor the app knows a queue, whose name may be a typo. Return True if it has warned."""
     try:
         operations.queues.get(queue)
     except NotFound:
         known = [depth.queue for depth in operations.queues.list()]
         there = f" Known queues: {', '.join(known)}." if known else ""
-        click.echo(escape_controls(f"Nothing was ever sent to a queue {queue!r}.{there}"), err=True)
+        click.echo(escape_controls(f"The queue {queue!r} has no tasks, and the app does not name it.{there}"), err=True)
         return True
     return False
