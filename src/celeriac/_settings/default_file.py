@@ -21,6 +21,7 @@ from celeriac._core.model.errors import BrokerMisconfigured
 from celeriac._settings.default_broker import DEFAULT_URL, FILE_NAME
 
 _OWN_PACKAGES = ("celeriac", "celery")
+_INSTALLATION_FOLDERS = ("site-packages", "dist-packages")
 _PASSED_MODULES = (__name__, "celeriac._settings", "celeriac.contrib.flask")
 """The modules that work for whoever creates an app."""
 
@@ -92,11 +93,22 @@ def check_creation(origin: AppOrigin | None, working_dir: str) -> None:
         return
 
     home = (used_homes or homes)[-1]
+    # An installation may be read-only, and is replaced at the next deploy.
+    is_installed = not used_homes and os.path.basename(home) in _INSTALLATION_FOLDERS
+    if is_installed:
+        example = _url_of(os.path.join(working_dir, FILE_NAME))
+        fix = (
+            "The app is an installed package, so name one file for all its processes: set broker_url, or the "
+            f"environment variable CELERY_BROKER_URL, to a URL with an absolute path, such as {example}"
+        )
+    else:
+        fix = (
+            f"Start this process in {home}, or set broker_url: to {_url_of(os.path.join(home, FILE_NAME))} for the file "
+            f"in that directory, or to {DEFAULT_URL} for one in any working directory"
+        )
     raise BrokerMisconfigured(
         f"broker_url is not set, and the working directory {working_dir} has no {FILE_NAME}. A new one is not created "
-        f"there, because the app's other processes may use another. Start this process in {home}, or set broker_url: "
-        f"to {_url_of(os.path.join(home, FILE_NAME))} for the file in that directory, or to {DEFAULT_URL} for one in "
-        "any working directory"
+        f"there, because the app's other processes may use another. {fix}"
     )
 
 

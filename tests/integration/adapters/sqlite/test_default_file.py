@@ -174,3 +174,15 @@ def test_the_files_of_a_store_give_no_rights_to_others(tmp_path, umask, mode):
 
     assert {"results.db", *(f"celeriac.db{end}" for end in ("", "-wal", "-shm", "-lock", "-nodes"))} <= modes.keys()
     assert set(modes.values()) == {mode}
+
+
+def test_an_installed_package_is_told_to_name_a_file_outside_its_installation(tmp_path):
+    write(tmp_path, {"site-packages/shop/__init__.py": APP})
+    installed = {"PYTHONPATH": str(tmp_path / "site-packages")}
+    error = run(tmp_path, "service", *SEND, **installed).stderr.splitlines()[-1]
+    assert "site-packages" not in error
+
+    for folder in ("service", "cron"):
+        sent = run(tmp_path, folder, *SEND, **installed, CELERY_BROKER_URL=error.partition("such as ")[2])
+        assert (sent.returncode, sent.stderr) == (0, "")
+    assert databases(tmp_path) == ["service"]
