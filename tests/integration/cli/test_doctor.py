@@ -288,3 +288,37 @@ def test_stores_that_all_users_can_read_get_a_note():
         folder.chmod(0o755)
         named = re.findall(r"note: every user .* in (\S+);", doctor(folder, "-A shop doctor -t 0"))
         assert named == [f"{folder}/blobs", f"{folder}/q.db"]
+
+
+PICKLED = "import celeriac\n@celeriac.shared_task(serializer='pickle')\ndef resize(): pass\n"
+
+
+@pytest.mark.parametrize(
+    ("more", "level"),
+    [
+        ("import thumbnails", "warning"),
+        ("import thumbnails; app.conf.task_serializer = 'pickle'", "error"),
+        ("import thumbnails, own_tasks", "error"),
+        (PICKLED, "error"),
+    ],
+    ids=["library", "setting", "project", "installed app"],
+)
+def test_a_serializer_that_only_a_library_uses_is_no_error(tmp_path, more, level):
+    packages = tmp_path / "site-packages"
+    packages.mkdir()
+    shop = f"import celeriac\napp = celeriac.Celeriac(broker='memory://', accept_content=['json'])\n{more}"
+    write(packages, thumbnails=PICKLED, shop=shop)
+    write(tmp_path, own_tasks=PICKLED)
+
+    findings = doctor(tmp_path, "-A shop doctor --json --no-servers", int(level == "error"), PYTHONPATH=str(packages))
+    (text,) = messages(findings, "serializer").splitlines()
+    assert text.startswith(level)
+    assert ("thumbnails.resize" in text) == (level == "warning")
+
+
+def test_a_task_without_a_route_is_named_if_the_default_queue_is_refused(tmp_path, redis_url):
+    settings = f"broker={redis_url!r}, task_queues=['mail'], task_create_missing_queues=False"
+    write(tmp_path, shop=f"import celeriac\napp = celeriac.Celeriac({settings})\napp.task(name='pay')(lambda: 0)")
+    text = messages(doctor(tmp_path, "-A shop doctor --json -t 0"), "queue")
+    assert "warning: a call of pay without a queue raises: queue 'celery' is not in task_queues" in text
+    assert "-Q celery" not in text

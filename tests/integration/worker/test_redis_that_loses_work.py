@@ -7,6 +7,7 @@ import signal
 from contextlib import ExitStack, closing
 
 import pytest
+import redis
 
 from celeriac import Celeriac
 from celeriac._core.monitoring import loss_risks
@@ -39,10 +40,10 @@ def stack():
 
 @pytest.fixture
 def make_app(stack, tmp_path):
-    def make(*, is_durable=False, **settings):
+    def make(*, is_durable=False, options=None, **settings):
         app = stack.enter_context(Celeriac("shop", set_as_current=False))
         app.conf.update({"broker_url": f"sqlite:///{tmp_path}/queue.db", **settings})
-        app.task(name="fulfil", durable=is_durable, shared=False)(lambda: None)
+        app.task(name="fulfil", durable=is_durable, shared=False, **options or {})(lambda: None)
         return app
 
     return make
@@ -96,13 +97,44 @@ def configure(server, settings):
 def test_each_risk_is_refused_for_the_apps_that_it_harms(make_redis, make_app, role, settings, for_tasks, for_durable):
     url = make_redis(settings).url()
     # The acceptance for ordinary tasks, which comes first, does not cover durable ones.
-    for is_durable, fix in ((False, for_tasks), (True, for_durable)):
+    for is_durable, fix in ((False, "" if role == "result_backend" else for_tasks), (True, for_durable)):
         refused = refusals(make_app(is_durable=is_durable, **{role: url}))
         assert [fix in text and "accept_loss" in text for text in refused] == ([True] if fix else [])
 
 
 def test_a_redis_that_has_only_results_is_not_refused(make_redis, make_app):
     assert not refusals(make_app(result_backend=make_redis(ALL_KEYS).url(), state_backend="disabled"))
+
+
+NIGHTLY = {"nightly": {"task": "fulfil", "schedule": 60}}
+
+
+def test_a_result_store_that_evicts_is_refused_only_for_a_feature_that_keeps_state(make_redis, make_app):
+    url = make_redis(ALL_KEYS).url()
+    for plain in (
+        {},
+        {"options": {"rate_limit": "1/s"}},
+        {"beat_schedule": NIGHTLY, "beat_scheduler": "own:Scheduler"},
+    ):
+        assert not refusals(make_app(result_backend=url, **plain))
+
+    # Those workers have not accepted the server.
+    options = ({"max_concurrency": 1}, {"unique_for": 60}, {"debounce": 5})
+    for stateful in ({"state_backend": url}, {"beat_schedule": NIGHTLY}, *({"options": each} for each in options)):
+        (text,) = refusals(make_app(result_backend=url, **stateful))
+        assert "deletes the state of tasks" in text
+
+
+def test_a_user_without_config_is_referred_to_the_administrator(make_redis, make_app):
+    users = {"shop": "on >secret ~* &* +@all -config", "admin": "on >secret ~* &* +@all"}
+    server = make_redis(NO_LOG, users=users)
+    app = make_app(is_durable=True, broker_url=f"redis://shop:secret@127.0.0.1:{server.port}")
+    (text,) = refusals(app)
+    assert "have the server's administrator run CONFIG SET appendonly yes" in text
+
+    with redis.Redis("127.0.0.1", server.port, username="admin", password="secret") as administrator:
+        administrator.config_set("appendonly", "yes")
+    assert not refusals(app)
 
 
 def test_the_option_accepts_the_risk_in_the_place_that_the_error_names(make_redis, make_app):
@@ -247,3 +279,34 @@ def test_a_database_that_is_a_django_cache_is_refused_at_every_start(redis_url, 
 
     accepting = start_with_cache(redis_url, more="app.conf.broker_transport_options = {'accept_loss': True}")
     assert "accept_loss" not in accepting.ready().output()
+
+
+ONE_VARIABLE = """
+import os
+SECRET_KEY = "x"
+CACHES = {"default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": os.environ["CACHE_URL"]}}
+"""
+
+
+def test_the_advice_for_one_variable_that_names_cache_and_broker_keeps_the_waiting_tasks(
+    redis_url, make_app, start, tmp_path
+):
+    write(tmp_path, settings=ONE_VARIABLE)
+    site = {"more": "import os; app.conf.broker_url = os.environ['CACHE_URL']", "DJANGO_SETTINGS_MODULE": "settings"}
+    waiting = make_app(broker_url=redis_url).tasks["fulfil"].delay()
+
+    refused = start("memory://", CACHE_URL=redis_url, **site)
+    assert refused.process.wait(WAIT_S) == MISCONFIGURED
+    assert "Keep broker_url (the environment variable CELERY_BROKER_URL) on this database" in refused.output()
+
+    start("memory://", CACHE_URL=f"{redis_url[:-1]}1", CELERY_BROKER_URL=redis_url, **site)
+    eventually(waiting.successful, WAIT_S)
+
+
+def test_results_in_the_database_of_a_django_cache_cause_a_warning(make_redis, start, tmp_path):
+    write(tmp_path, settings=ONE_VARIABLE)
+    cache = make_redis(ALL_KEYS).url()
+    site = {"more": f"app.conf.result_backend = {cache!r}", "DJANGO_SETTINGS_MODULE": "settings", "CACHE_URL": cache}
+    output = start(f"sqlite:///{tmp_path}/queue.db", **site).ready().output()
+    assert "cache.clear() deletes results" in output
+    assert "evicts results" in output

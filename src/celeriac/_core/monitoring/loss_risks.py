@@ -10,6 +10,9 @@ Durable tasks need more of a server, so they have a record of their own. No reco
 | ``scope:accepted:tasks`` | Every worker |
 | ``scope:accepted:durable`` | A worker of an app with durable tasks |
 
+Without ``state_backend``, the state store is the result store, which many sites keep in their cache. Unless the app
+declares a feature that keeps state, such a store is neither refused nor recorded.
+
 The records are about the server, so ``celeriac migrate`` does not copy them. A worker with ``accept_loss`` checks
 nothing and records nothing.
 """
@@ -18,13 +21,14 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple, Protocol
 
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac._core.model.ports import Broker, StateBackend
-from celeriac._core.model.ports.loss import ACCEPT_OPTION, LossCheck
+from celeriac._core.model.ports.loss import ACCEPT_OPTION, Contents, LossCheck
 from celeriac._core.model.ports.transfer import StoredKey
 from celeriac._core.model.stores.state_keys import ACCEPTED_PREFIX
 
@@ -43,10 +47,17 @@ class Risk(NamedTuple):
     """Whether a worker that starts anew refuses the store. Otherwise it warns."""
 
 
+class _Settings(Protocol):
+    def __getitem__(self, name: str, /) -> Any: ...
+
+
 class _Store(NamedTuple):
     adapter: Broker | StateBackend
     check: LossCheck
     how_to_accept: str
+    contents: Contents
+    server_contents: Contents
+    """The most that the app keeps on that server, in this store or in another."""
 
 
 class LossRisks:
@@ -55,18 +66,21 @@ class LossRisks:
     Args:
         broker: The open broker.
         state: The unopened state store, or None. It is opened for each use.
-        is_state_named: Whether ``state_backend`` is set.
-        has_durable_tasks: Whether the app has any.
+        conf: The app's settings.
+        policies: The policies of its tasks.
     """
 
     def __init__(
-        self, broker: Broker, state: StateBackend | None, *, is_state_named: bool, has_durable_tasks: bool
+        self, broker: Broker, state: StateBackend | None, conf: _Settings, policies: Iterable[TaskPolicy]
     ) -> None:
-        self._has_durable_tasks = has_durable_tasks
-        kinds = ("tasks", "durable") if has_durable_tasks else ("tasks",)
+        policies = list(policies)
+        self._has_durable_tasks = any(policy.is_durable for policy in policies)
+        kinds = ("tasks", "durable") if self._has_durable_tasks else ("tasks",)
         self._record_keys = [ACCEPTED_PREFIX + kind for kind in kinds]
         self._broker = broker
-        self._stores = _stores_to_check(broker, state, is_state_named)
+        self._stores = _stores_to_check(
+            broker, state, _contents_of_state(conf, policies), is_state_named=conf["state_backend"] is not None
+        )
         self._asked: list[_Store] = []
         """The stores that have answered `find`. One that was down has not been checked, so it gets no record."""
 
@@ -75,10 +89,12 @@ class LossRisks:
         # Two stores may be on one server, and then have equal risks. A record in either of them covers both.
         is_refused: dict[str, bool] = {}
         for store in self._stores:
-            found = dict.fromkeys(store.check.of_app(), True)
-            with suppress(CeleriacError), self._opened(store):  # whatever needs an unusable store reports that
-                found |= self._of_server(store)
-                self._asked.append(store)
+            has_work = store.contents != "results"
+            found = dict.fromkeys(store.check.of_app(store.contents), has_work)
+            if has_work:
+                with suppress(CeleriacError), self._opened(store):  # whatever needs an unusable store reports that
+                    found |= self._of_server(store)
+                    self._asked.append(store)
 
             for risk, is_new in found.items():
                 text = f"{risk} To accept that risk instead, {store.how_to_accept}"
@@ -87,7 +103,7 @@ class LossRisks:
 
     def _of_server(self, store: _Store) -> Mapping[str, bool]:
         """Return the risks in a server's settings, each with whether it lacks the record that would cover it."""
-        risks = store.check.of_server(has_durable_tasks=self._has_durable_tasks)
+        risks = store.check.of_server(store.server_contents, has_durable_tasks=self._has_durable_tasks)
         if not risks:
             return {}
 
@@ -136,21 +152,32 @@ class LossRisks:
             yield
 
 
-def _stores_to_check(broker: Broker, state: StateBackend | None, is_state_named: bool) -> list[_Store]:
+def _contents_of_state(conf: _Settings, policies: Iterable[TaskPolicy]) -> Contents:
+    """Return what the app's declarations keep in its state store."""
+    has_schedules = conf["beat_schedule"] and not conf["beat_scheduler"]  # only the default scheduler uses the store
+    has_stateful_tasks = any(policy.option_with_state for policy in policies)
+    return "state" if conf["state_backend"] is not None or has_schedules or has_stateful_tasks else "results"
+
+
+def _stores_to_check(
+    broker: Broker, state: StateBackend | None, state_contents: Contents, *, is_state_named: bool
+) -> list[_Store]:
     """Return the distinct stores that can be checked, except those on a server for which one has ``accept_loss``."""
     stores: list[_Store] = []
     if (broker_check := broker.loss_check()) is not None:
-        stores.append(_Store(broker, broker_check, _in_setting("broker_transport_options")))
+        stores.append(_Store(broker, broker_check, _in_setting("broker_transport_options"), "tasks", "tasks"))
 
     checks = [store.check for store in stores]
     if state is not None and (state_check := state.loss_check()) is not None:
         if any(check.server_id == state_check.server_id for check in checks):
             how_to_accept = stores[0].how_to_accept
+            server_contents = stores[0].contents
         else:
             how_to_accept = _IN_URL if is_state_named else _in_setting("result_backend_transport_options")
+            server_contents = state_contents
         checks.append(state_check)
         if state.facts.store_id != broker.facts.queues_id:
-            stores.append(_Store(state, state_check, how_to_accept))
+            stores.append(_Store(state, state_check, how_to_accept, state_contents, server_contents))
 
     accepted_servers = {check.server_id for check in checks if check.is_accepted}
     return [store for store in stores if store.check.server_id not in accepted_servers]

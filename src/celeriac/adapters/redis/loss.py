@@ -7,6 +7,8 @@
 | ``maxmemory`` and a ``volatile-*`` policy | Keys that expire, including journals, but no queue | Durable tasks |
 | Neither an append-only file nor a replica | The writes since the last snapshot, when it dies | Durable tasks |
 
+A server that has only results loses no work. `diagnostics.py` warns of its settings.
+
 The facts come from INFO. One that is missing there, as on Kvrocks or for a user without that right, is not a risk.
 """
 
@@ -14,11 +16,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
-from celeriac._core.model.ports.loss import LossCheck
+from celeriac._core.model.ports.loss import Contents, LossCheck
 from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.diagnostics import eviction_policy, fetch_facts
+
+_WORDS: Mapping[Contents, str] = {
+    "tasks": "tasks and their state",
+    "state": "the state of tasks, such as limits, schedules and journals",
+    "results": "results",
+}
+_SETTINGS: Mapping[Contents, str] = {
+    "tasks": "broker_url (the environment variable CELERY_BROKER_URL)",
+    "state": "state_backend or result_backend",
+    "results": "result_backend",
+}
+"""The setting that names a store."""
 
 
 class RedisLossCheck(LossCheck):
@@ -30,17 +44,19 @@ class RedisLossCheck(LossCheck):
         self.server_id = address.server_id
         self.is_accepted = address.accepts_loss
 
-    def of_app(self) -> Sequence[str]:
+    def of_app(self, contents: Contents) -> Sequence[str]:
         """See `LossCheck.of_app`."""
         from celeriac.adapters.redis.django_caches import caches_at  # imported lazily: senders do not need it
 
+        # The order matters: one variable often names both, and a store that moves leaves its contents behind.
         return [
             f"The Redis database {self.server_id}/{self._address.db} is also the Django cache {name!r}, so "
-            f"cache.clear() deletes its tasks and their state; give CACHES[{name!r}] another database number or server."
+            f"cache.clear() deletes {_WORDS[contents]}. Keep {_SETTINGS[contents]} on this database, and set it "
+            f"explicitly if it follows the cache's URL. Then give CACHES[{name!r}] another database number or server."
             for name in caches_at(self._address)
         ]
 
-    def of_server(self, *, has_durable_tasks: bool) -> Sequence[str]:
+    def of_server(self, contents: Contents, *, has_durable_tasks: bool) -> Sequence[str]:
         """See `LossCheck.of_server`."""
         shared = self._connection()
         facts = fetch_facts(shared)
@@ -48,17 +64,16 @@ class RedisLossCheck(LossCheck):
 
         policy = eviction_policy(facts)
         if policy.startswith("allkeys") or (policy and has_durable_tasks):
-            lost = "tasks and their state" if policy.startswith("allkeys") else "the journals of durable tasks"
+            lost = _WORDS[contents] if policy.startswith("allkeys") else "the journals of durable tasks"
             risks.append(
-                f"The Redis server {self.server_id} has maxmemory and maxmemory-policy {policy}, so it deletes {lost} "
-                "when it is full; set maxmemory-policy noeviction."
+                f"The Redis server {self.server_id} has maxmemory and maxmemory-policy {policy}, so when it is full it "
+                f"deletes {lost}; set maxmemory-policy noeviction."
             )
 
-        if has_durable_tasks and _has_only_memory(facts) and not _is_hosted(shared):
+        if has_durable_tasks and _has_only_memory(facts) and (fix := _how_to_persist(shared)):
             risks.append(
                 f"The Redis server {self.server_id} has neither an append-only file nor a replica, so it forgets "
-                "durable tasks when it dies; run CONFIG SET appendonly yes, and put appendonly yes into its "
-                "configuration."
+                f"durable tasks when it dies; {fix}."
             )
         return risks
 
@@ -85,7 +100,19 @@ def _has_only_memory(facts: Mapping[str, str]) -> bool:
     return facts.get("aof_enabled") == "0" and has_no_replica
 
 
-def _is_hosted(shared: SharedRedisConnection) -> bool:
-    """Return whether the server has no CONFIG command. Such a service may keep its data by means that INFO omits."""
+def _how_to_persist(shared: SharedRedisConnection) -> str:
+    """Return how to turn on the append-only file, or "" if the server has no CONFIG command.
+
+    Such a service may keep its data by means that INFO omits. The configuration alone is no fix, because a server that
+    restarts with ``appendonly yes`` and without that file is empty.
+    """
+    steps = "run CONFIG SET appendonly yes, and then put appendonly yes into its configuration"
     (reply,) = shared.run([("CONFIG", "GET", "appendonly")])
-    return isinstance(reply, ServerError) and reply.code != "NOPERM"
+    if not isinstance(reply, ServerError):
+        return steps
+    if reply.code == "NOPERM":
+        return (
+            "this app's user may not change that, so turn on persistence in the settings of the hosting service, or "
+            f"have the server's administrator {steps}"
+        )
+    return ""

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from typing import Literal
 
 ACCEPT_OPTION = "accept_loss"
 """The transport option with which an app uses such a store all the same."""
+
+Contents = Literal["tasks", "state", "results"]
+"""The most that an app keeps in a store: the broker has its tasks, and a state store that no feature uses only results."""
 
 
 class LossCheck(ABC):
@@ -23,11 +27,11 @@ class LossCheck(ABC):
     is_accepted: bool
 
     @abstractmethod
-    def of_app(self) -> Sequence[str]:
+    def of_app(self, contents: Contents) -> Sequence[str]:
         """Return the risks that follow from the app's own settings. Does not connect."""
 
     @abstractmethod
-    def of_server(self, *, has_durable_tasks: bool) -> Sequence[str]:
+    def of_server(self, contents: Contents, *, has_durable_tasks: bool) -> Sequence[str]:
         """Return the risks that follow from the settings of the open store's server.
 
         Raises:

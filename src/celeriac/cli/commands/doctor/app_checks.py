@@ -6,11 +6,12 @@ import inspect
 import sysconfig
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import (
     AccessDenied,
     BackendUnavailable,
@@ -257,9 +258,7 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
             return  # the broker exists only in this process, so there is no server and no worker to ask
         yield from _warnings(operations.servers.check_broker(), broker_url(app.conf))
 
-        # Before the switch, the tasks are Celery's.
-        has_durable_tasks = any(hasattr(task, "_celeriac") and task._celeriac.is_durable for task in tasks.values())
-        for risk in operations.servers.loss_risks(has_durable_tasks=has_durable_tasks):
+        for risk in operations.servers.loss_risks(_policies_of(tasks)):
             yield Finding("error" if risk.is_refused else "warning", "server", risk.text)
 
         if not operations.servers.has_transactions():
@@ -298,6 +297,15 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
             if queue == app.conf["task_default_queue"] and queue not in source.queues:
                 text += " if a task is sent without a queue"
             yield Finding("warning", "queue", text, queues[queue])
+
+
+def _policies_of(tasks: Mapping[str, Any]) -> list[TaskPolicy]:
+    policies: list[TaskPolicy] = []
+    for task in tasks.values():
+        if hasattr(task, "_celeriac"):  # before the switch, the tasks are Celery's
+            with suppress(CeleriacError, TypeError, ValueError, NotImplementedError):  # its own check reports an option
+                policies.append(task._celeriac.policy)
+    return policies
 
 
 def _check_foreign_state(app: Celeriac) -> Iterator[Finding]:
@@ -342,7 +350,12 @@ def _find_queues(
             # A router that is a function needs the arguments of a call.
             options = override_route(router.route(name) if name and router.is_static else {}, own)
             if options.get("queue") or (router.is_static and not options.get("exchange")):
-                queues.setdefault(router.queue_of(options), location)
+                queue = router.queue_of(options)
+                if queue == router.undeclared_default:  # no error, because each call may name a queue
+                    text = f"a call of {name} without a queue raises: {router.describe_undeclared(queue)}"
+                    yield Finding("warning", "queue", text, location)
+                else:
+                    queues.setdefault(queue, location)
         except (CeleriacError, TypeError, ValueError, NotImplementedError) as exc:
             yield Finding("error", "queue", str(exc), location)
 

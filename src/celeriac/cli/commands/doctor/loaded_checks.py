@@ -6,9 +6,11 @@ import importlib
 import logging
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
+from pathlib import Path
 from typing import Any
 
 from celeriac._core.model.errors import CeleriacError
+from celeriac._core.runtime.libraries import is_library
 from celeriac._core.wire.serialization.serializers import BY_CONTENT_TYPE, SERIALIZERS, is_built_in, load_body
 from celeriac._settings.addresses import backend_url
 from celeriac._settings.result_formats import result_formats
@@ -54,12 +56,22 @@ def _check_round_trips(app: Celeriac, tasks: Mapping[str, Any], source: Source) 
     """Encode and decode a message with each serializer that a task uses, and a result."""
     conf = app.conf
     locations = {conf["task_serializer"]: source.location_of("task_serializer")}
+    of_libraries: dict[str, Any] = {}
     for task in tasks.values():
-        if task.serializer:
+        if task.serializer and is_library(task.__module__, _module_of(app)):
+            of_libraries.setdefault(task.serializer, task)
+        elif task.serializer:
             locations.setdefault(task.serializer, location_of_task(task))
+
     for name, location in locations.items():
         if fault := _round_trip(app, name, _BODY, accepted_content(conf)):
             yield Finding("error", "serializer", f"a task that is sent with {name!r} cannot run: {fault}", location)
+
+    # A library may define its tasks whether or not the project uses them.
+    for name, task in of_libraries.items():
+        if name not in locations and (fault := _round_trip(app, name, _BODY, accepted_content(conf))):
+            text = f"the task {task.name} of a library is sent with {name!r}; if you use it, it cannot run: {fault}"
+            yield Finding("warning", "serializer", text, location_of_task(task))
 
     formats = result_formats(conf)
     if backend_url(conf) == "disabled":
@@ -67,6 +79,12 @@ def _check_round_trips(app: Celeriac, tasks: Mapping[str, Any], source: Source) 
     if fault := _round_trip(app, formats.written, _RECORD, formats.accepted):
         text = f"a result that is stored with {formats.written!r} cannot be read: {fault}"
         yield Finding("error", "serializer", text, source.location_of("result_serializer"))
+
+
+def _module_of(app: Celeriac) -> str:
+    """Return the package or the top-level module that has created the app, or "" if that is unknown."""
+    origin = app.conf.app_origin
+    return "" if origin is None else origin.package or Path(origin.path).stem
 
 
 def _round_trip(app: Celeriac, name: str, value: Any, accept: Collection[str]) -> str | None:
