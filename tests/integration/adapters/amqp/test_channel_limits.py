@@ -59,6 +59,47 @@ def test_a_window_grows_by_single_tasks_far_beyond_the_consumers_of_a_channel(
     assert rabbit_vhost.take("q") == []
 
 
+@pytest.mark.usefixtures("slow_holds")
+def test_hold_queues_take_a_further_channel_also_after_a_lost_connection(
+    rabbit_vhost: Vhost, node: NodeRelay, open_broker: Callable[..., AmqpBroker]
+) -> None:
+    # A short time to live saves the front queues.
+    broker = open_broker(rabbit_vhost.url(port=node.port), amqp_hold_ttl_s=3.9)
+    queues = [f"q{number}" for number in range(CONSUMERS_MAX + 1)]
+    broker.publish([message(queue, queue) for queue in queues])
+    held = [take_one(broker, queue) for queue in queues]
+
+    def consumers_by_channel() -> list[int]:
+        return [len(inbound.consumers) for inbound in broker._relay.holds.inbound_channels if inbound.is_open]
+
+    unacked = list(broker._table.deliveries.values())
+    broker._relay.move(unacked, is_running=False)
+    eventually(lambda: all(one.consumer.feed.is_hold for one in unacked), WAIT_S)
+    assert consumers_by_channel() == [CONSUMERS_MAX, 1]
+    acknowledge(broker, held)
+
+    epoch = broker.consume_connection.epoch
+    node.disconnect_clients()
+    eventually(lambda: broker.consume_connection.epoch > epoch and consumers_by_channel() == [CONSUMERS_MAX, 1], WAIT_S)
+    assert node.most_consumers == CONSUMERS_MAX
+
+
+def test_queues_that_come_and_go_do_not_use_up_the_channels(
+    rabbit_vhost: Vhost, node: NodeRelay, open_broker: Callable[..., AmqpBroker]
+) -> None:
+    node.channels_max = CHANNELS_FOR_THREE_QUEUES
+    broker = open_broker(rabbit_vhost.url(port=node.port))
+
+    for number in range(2 * CHANNELS_FOR_THREE_QUEUES):
+        queue = f"q{number % 20}"
+        broker.check_capacity(["other", queue])
+        broker.publish([message(str(number), queue)])
+        delivery = take_one(broker, queue)
+        assert (delivery.message.id, delivery.message.queue) == (str(number), queue)
+        acknowledge(broker, [delivery])
+        broker.stop_consuming([queue])
+
+
 def test_a_queue_that_was_given_up_counts_until_its_tasks_have_ended(
     rabbit_vhost: Vhost, node: NodeRelay, open_broker: Callable[..., AmqpBroker]
 ) -> None:
@@ -81,6 +122,14 @@ def site(rabbit_vhost: Vhost, node: NodeRelay, tmp_path: Path) -> Iterator[Site]
     with closing(Site(tmp_path, APPS / "window_jobs.py", rabbit_vhost.url())) as site:
         site.environment["CELERY_BROKER_URL"] = rabbit_vhost.url(port=node.port)
         yield site
+
+
+@pytest.mark.clean_store("it counts the worker's queues")
+def test_a_worker_with_too_many_queues_is_refused_at_its_start(site: Site) -> None:
+    worker = site.start_worker("-c", "1", "-Q", "a,b,c,d", is_awaited=False)
+
+    assert worker.process.wait(WAIT_S) != 0
+    assert f"needs 15 channels for 4 queues, but the server's channel_max is {CHANNELS_FOR_THREE_QUEUES}" in site.logs()
 
 
 @pytest.mark.clean_store("it counts the worker's queues")

@@ -193,7 +193,7 @@ def test_a_relayed_copy_that_another_node_has_taken_is_not_discarded_as_an_orpha
     slow = node(amqp_hold_ttl_s=0.1)
     delivery = take(slow)
     slow.stop_consuming(["q"])
-    slow._relay.holds._consume = lambda feed, inbound: None  # simulates a consumer that is slow to start
+    slow._relay.holds._consume = lambda feed: None  # simulates a consumer that is slow to start
     slow._relay.move([unacked_of(slow, delivery)], is_running=False)
     other = node()
     take(other)
