@@ -47,6 +47,12 @@ A delayed message passes a due queue so that a task queue which refuses it holds
 its task queue has been deleted, it is parked. AMQP does not show the tasks that a full queue has refused, so they are
 counted in the state store (`refused.py`).
 
+Resource alarms
+---------------
+
+During an alarm the server reads nothing from the connection that publishes. A node's requests on it then fail at once,
+and `client/held_up.py` keeps their repeats from sending a message twice.
+
 Queues under policies
 ---------------------
 

@@ -4,7 +4,8 @@
 `entities.py` has queues and exchanges, and `requirements.py` what an app needs from the administrator of its broker.
 
 The others describe what is stored: kept failures in `failures.py`, large bodies in `blobs.py`, and the keys of the
-state store in `state_keys.py`. `best_effort.py` marks the writes that may fail.
+state store in `state_keys.py`. `best_effort.py` marks the writes that may fail, and `alarms.py` the requests that
+must not wait for a server that accepts no messages.
 
 Terms
 -----

@@ -58,7 +58,7 @@ class UnconfirmedPublisher:
         with suppress(StoreUnavailable):  # nothing has been sent, so a new connection will do
             self._connection.poll_events()
         bound_s = self._connection.timeouts.reply_timeout_s(now)
-        self._publisher.await_unblocked(now + bound_s, bound_s, began=False)
+        self._publisher.await_unblocked(now + bound_s, began=False)
         self._polled_at = now
         return self._opening.run(bound_s, self._open_channel, bound_s)
 
@@ -88,6 +88,7 @@ class UnconfirmedPublisher:
 
     @shielded
     def _publish(self, items: Sequence[Outgoing]) -> None:
+        self._publisher.probe_before(items)
         self.write(self.ready_channel(), items)
 
     def flush(self) -> None:

@@ -92,7 +92,8 @@ class Rejections:
         server_counts_on = server_version(connection.server) < _OWN_COUNTS_VERSION
 
         try:
-            self._publisher.publish([_rejected_copy(unacked, exchange, server_counts_on=server_counts_on)])
+            copy = _rejected_copy(unacked, exchange, server_counts_on=server_counts_on)
+            self._publisher.publish([copy], plain_forms=[unacked.message], purpose="rejection")
         except (ChannelRefused, Nacked, StoreMisconfigured, DecodeError, EncodeError) as exc:
             queue = unacked.consumer.feed.task_queue
             extra = {"action": "amqp_not_dead_lettered", "queue": queue}

@@ -296,6 +296,9 @@ class HoldRelay:
 
     def _move(self, wanted: Sequence[UnackedDelivery], is_running: bool) -> None:
         table = self._table
+        if wanted:
+            self._copies.refuse_during_alarm()
+
         # `copy` is the id of a copy that is already in flight, or empty. `ensure_queue` may create the hold queue.
         movable = [one for one in wanted if not one.copy and not one.is_stuck and self.holds.ensure_queue(one)]
 
@@ -407,6 +410,7 @@ class HoldRelay:
 
     def prepare(self, delivery: UnackedDelivery) -> bool:
         """Create the hold queue for a delivery if necessary, and return whether there is one. Raises StoreUnavailable."""
+        self._copies.refuse_during_alarm()
         with self._working:
             return self.holds.ensure_queue(delivery)
 

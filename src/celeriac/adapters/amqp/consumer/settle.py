@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac._core.model.marks.attempts import Cause, after
 from celeriac._core.model.message import Ack, Bury, Receipt, Requeue, Settlement, SettleResult, Verdict
+from celeriac._core.model.stores.alarms import is_alarm
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted
 from celeriac.adapters.amqp.client.publisher import Unroutable
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, Disposition
@@ -50,6 +51,8 @@ class AmqpSettler:
         self._copies = copies
         self._has_kept = False
         """Whether `keep_locally` has logged a delivery before."""
+        self._held_up: list[tuple[UnackedDelivery, Verdict]] = []
+        """Untaken deliveries whose copies the server will store after its alarm. Here they would run a second time."""
         self.await_copies: Callable[[Sequence[UnackedDelivery]], object] = lambda _deliveries: None
         """Waits a short, bounded time for the in-flight copies of deliveries. The broker sets this and the next."""
         self.wake_maintenance: Callable[[], object] = lambda: None
@@ -142,14 +145,30 @@ class AmqpSettler:
         """Move deliveries that are not due yet to the delay queues. Raises as `settle`."""
         self._end([(one, _LATER) for one in unacked])
 
+    def finish_held_up(self) -> None:
+        """Requeue or delay the untaken deliveries that an alarm has held up, once it has ended. Raises as `settle`."""
+        if not self._held_up:
+            return
+        self._copies.refuse_during_alarm()
+
+        with self._table.lock:
+            held_up = self._held_up
+            self._held_up = []
+            self._dispatcher.pending_work.extend(
+                (Disposition.DELAY, one) for one, verdict in held_up if verdict is _LATER
+            )
+        self.requeue_unwanted([one for one, verdict in held_up if verdict is not _LATER])
+
     def keep_locally(self, disposition: Disposition, unacked: UnackedDelivery, why: Exception) -> bool:
         """Keep a delivery that is not due yet in the process, after its move to the delay queues has failed with `why`.
 
         Returns False, and does nothing, if the caller should try again instead: the store was only unavailable, or the
-        delivery needs more than a delay, such as the check for duplicates.
+        delivery needs more than a delay, such as the check for duplicates. An alarm may outlast the delay, so
+        the delivery is kept then.
         """
         needs_only_delay = disposition is Disposition.DELAY and not unacked.needs_dedup
-        if not needs_only_delay or isinstance(why, (BrokerUnavailable, BackendUnavailable)):
+        is_outage = isinstance(why, (BrokerUnavailable, BackendUnavailable)) and not is_alarm(why)
+        if not needs_only_delay or is_outage:
             return False
 
         with self._table.lock:
@@ -157,8 +176,8 @@ class AmqpSettler:
                 self._dispatcher.keep(unacked)
 
         text = "message %s of queue %s waits in this worker until it is due, because the server cannot delay it: %s"
-        # Without permission for delays this applies to every delayed message, so only the first is a warning.
-        is_repeat = isinstance(why, DelaysRefused) and self._has_kept
+        # During an alarm, or without permission, this applies to every delayed message. Only the first is a warning.
+        is_repeat = (isinstance(why, DelaysRefused) or is_alarm(why)) and self._has_kept
         self._has_kept = True
         level = logging.DEBUG if is_repeat else logging.WARNING
         log.log(level, text, unacked.message.id, unacked.consumer.feed.task_queue, why, extra=_NOT_COPIED)
@@ -168,7 +187,8 @@ class AmqpSettler:
         """Apply verdicts to deliveries that no caller has taken.
 
         After an error they are put back into the table. Requeued ones are offered to `take` again, and those that were
-        to be delayed are left to the caller.
+        to be delayed are left to the caller. If an alarm holds up copies that are already written, nothing is raised,
+        and the deliveries wait for `finish_held_up`.
         """
         table = self._table
         with table.lock:
@@ -178,10 +198,15 @@ class AmqpSettler:
 
         try:
             acked = self._copy_or_requeue(mine)
-        except BaseException:
+        except BaseException as exc:
             with table.lock:
-                for one, verdict in mine:
+                for one, _ in mine:
                     table.restore(one)
+                if is_alarm(exc) and _may_have_stored(exc, len(mine)):
+                    self._held_up += mine
+                    return
+
+                for one, verdict in mine:
                     if verdict is not _LATER and not one.is_handed_out and not one.inbound.is_closed:
                         self._dispatcher.offer(one)
             raise

@@ -401,6 +401,8 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     """What the copy ids of its follow-ups derive from; None if their duplicates cannot be recognized."""
     has_tried_follow_ups: bool = False
     """Whether a publish of its follow-ups has begun. The first one sets `lineage`."""
+    may_have_sent_follow_ups: bool = False
+    """Whether an earlier publish may have stored follow-ups that the next one sends again."""
 
     @property
     def copy_id(self) -> CopyId:

@@ -149,15 +149,15 @@ class ReplyStore:
         if user not in self._users:
             raise BackendUnavailable("the rpc backend is closed; call open() first")
 
-    def publish(self, items: Sequence[Outgoing], *, confirms: bool) -> None:
-        """Publish replies. Those for a queue that keeps refusing them are dropped, so that the others are not held up."""
+    def publish(self, items: Sequence[Outgoing], records: Sequence[Record], *, confirms: bool) -> None:
+        """Publish the replies for `records`. Those for a queue that keeps refusing are dropped, so that the others go on."""
         shared = publisher.publisher_for(self.layout.address, self._own_publisher)
         if not confirms and shared.publish_unconfirmed is not None:
             shared.publish_unconfirmed(items)
             return
 
         try:
-            shared.publish(items)
+            shared.publish(items, plain_forms=records)
         except Nacked as exc:
             refusing = {items[at].routing_key for at in exc.nacked}
             if self._note_refusals(items, refusing) < _REFUSED_S:
@@ -295,6 +295,7 @@ class RpcBackend(Backend):
         listener = self._store.mailbox.listener
 
         items: list[Outgoing] = []
+        addressed: list[Record] = []
         confirms = layout.confirms
         for record in records:
             reply_to = record.reply_to
@@ -308,9 +309,10 @@ class RpcBackend(Backend):
             confirms |= record.state not in READY_STATES or reply_to == listener.queue
             properties, body = encode_reply(record, layout.is_persistent, layout.formats)
             items.append(Outgoing("", reply_to, properties, body, mandatory=False))
+            addressed.append(record)
 
         if items:
-            self._store.publish(items, confirms=confirms)
+            self._store.publish(items, addressed, confirms=confirms)
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the record that this process has received for each of `ids`, or None."""
