@@ -24,6 +24,7 @@ Sending a periodic task
 
 Any number of schedulers may run at the same time, so that none is a single point of failure (docs/design/features.md).
 `_core/rules/schedule/ticks.py` chooses the runs that are due, and `store_scheduler.py` sends them under a lock.
+Without a state store, `entry_locks.py` uses the locks of the broker, if it has any.
 
 If a scheduler dies before it has recorded what it sent, the next one sends those runs again. The worker therefore drops
 a run that was sent twice (`worker/child/ticks.py`). It also drops a run that must not overlap with an earlier one,

@@ -7,6 +7,8 @@ recording leaves runs that the next one sends again, with the same ids; workers 
 The schedulers share the cursor of each entry through its run record. That record has a *fingerprint*, a hash of the
 schedule that the cursor belongs to. A run is *missed* if it became due while no scheduler was able to send. The entry's
 field ``missed`` decides whether such runs are still sent.
+
+Without a state store, all that is in a local file, and `entry_locks.py` decides between schedulers with different files.
 """
 
 from __future__ import annotations
@@ -46,6 +48,7 @@ from celeriac._core.rules.schedule.ticks import plan_ticks
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.runtime.throttle import LogOnce
 from celeriac.beat.celery_file import CeleryScheduleFile
+from celeriac.beat.entry_locks import EntryLocks, lock_name
 from celeriac.beat.renames import carry_over_pauses
 from celeriac.beat.scheduler import (
     CHECK_MIN_S,
@@ -103,6 +106,8 @@ class _Active(Struct, eq=False):
     """The app that has its own runs of the entry, or None if all apps share them."""
     since: float
     """The POSIX time of its last change in the store or of its last run on Celery, or 0."""
+    lock: str = ""
+    """The name of its lock in the broker. Only an entry of the code has one, and only without a state store."""
     cursor: float = 0.0
     """The POSIX time up to which all runs are sent or left out."""
     has_warned_of_clock: bool = False
@@ -168,6 +173,7 @@ class StoreScheduler(Scheduler):
         self._lease_s: float = kwargs.get("lease_s") or app.conf.seconds("beat_lease_s") or 5.0
         self._token = random_id().encode("ascii")
         """The value of the lock while this scheduler holds it."""
+        self._entry_locks = EntryLocks(self.store)
 
         self._declared: dict[str, Any] = {}
         """The entries of the code by name, in the form of `beat_schedule`."""
@@ -217,9 +223,9 @@ class StoreScheduler(Scheduler):
         self._configured = dict(self.app.conf["beat_schedule"])
         if self.store.local_file is not None:
             logger.warning(
-                "There is no state store, so the schedule's state is kept in %s. Run only one scheduler, and keep "
-                "that file across deploys: without it every interval starts anew, so one that is longer than the time "
-                "between deploys never fires. Or set state_backend to a Redis URL",
+                "There is no state store, so the schedule's state is kept in %s. Run only one scheduler, unless the "
+                "broker is RabbitMQ. Keep that file across deploys: without it every interval starts anew, so one that "
+                "is longer than the time between deploys never fires. Or set state_backend to a Redis URL",
                 self.store.local_file,
                 extra={"action": "beat.local_state"},
             )
@@ -416,6 +422,9 @@ class StoreScheduler(Scheduler):
             except Exception:  # noqa: BLE001 - a schedule may be user code; the check reports the error
                 self._check_at(active, now)
 
+        if self.store.local_file is not None:
+            self._entry_locks.keep_only({active.lock for active in self._active.values()})
+
         # Outdated checks stay in the heap until they are due, so they are dropped once there are many.
         if len(self._checks) > 2 * len(self._active) + _BATCH_MAX:
             self._checks = sorted(check for check in self._checks if self._is_current(check.active))
@@ -459,14 +468,17 @@ class StoreScheduler(Scheduler):
             since = max(since, self._celery_file.last_runs.get((name, entry.task), 0.0))
 
         app_name = self.store.app_of_runs(stored)
+        declared_by = self.store.declared_by(stored)
+        needs_lock = self.store.local_file is not None and declared_by is not None
         return _Active(
             entry=entry,
             key=runs.own_key(entry, app_name),
             zone=zone,
             fingerprint=fingerprint,
-            declared_by=self.store.declared_by(stored),
+            declared_by=declared_by,
             app_name=app_name,
             since=since,
+            lock=lock_name(self.store, entry, fingerprint) if needs_lock else "",
         )
 
     def _is_current(self, active: _Active) -> bool:
@@ -493,6 +505,7 @@ class StoreScheduler(Scheduler):
 
             if self._checks and self._checks[0].at <= now and not self._send_due(now):
                 return _LOCK_RETRY_S
+            self._entry_locks.review()
         except SchemaTooNew:  # waiting does not help
             raise
         except (OperationalError, BackendError) as exc:
@@ -540,6 +553,7 @@ class StoreScheduler(Scheduler):
             while self._checks and self._checks[0].at <= now and len(taken) < _BATCH_MAX:
                 taken.append(heapq.heappop(self._checks))
             plans = self._plan([check.active for check in taken if self._is_current(check.active)], now)
+            self._leave_to_others(plans)
             # Sending comes first: a crash before the record repeats runs with the same ids, and loses none.
             self._send(plans)
             self._record(plans, now)
@@ -556,6 +570,14 @@ class StoreScheduler(Scheduler):
             plan.active.cursor = plan.cursor
             self._check_at(plan.active, plan.check_at)
         return True
+
+    def _leave_to_others(self, plans: Sequence[_EntryPlan]) -> None:
+        """Leave out the runs that a scheduler with another file sends."""
+        for plan in plans:
+            active = plan.active
+            if plan.runs and active.lock:
+                name = shown_name(self.app, active.entry.name)
+                plan.runs = self._entry_locks.runs_to_send(active.lock, name, plan.runs, self._running_since)
 
     def _plan(self, due: Sequence[_Active], now: float) -> list[_EntryPlan]:
         records = self.store.runs.read(active.key for active in due)
@@ -778,7 +800,11 @@ class StoreScheduler(Scheduler):
     @property
     def info(self) -> str:
         """Where the state is kept, for the banner."""
-        limit = "any number of schedulers may run" if self.store.local_file is None else "run only one scheduler"
+        limit = (
+            "any number of schedulers may run"
+            if self.store.local_file is None
+            else "run only one scheduler, except on RabbitMQ"
+        )
         return f"  state      {self.store.name}; {limit}"
 
 
