@@ -143,6 +143,16 @@ def command(world, capsys, monkeypatch):
 
 
 @pytest.mark.posix("needs time.tzset")
+def test_the_command_line_warns_of_a_single_run_whose_time_has_passed(world, command):
+    assert "Warning" not in command("add", "coming", "note", "--at", "2040-01-01T09:00")
+    assert "Warning: 2020-01-01T09:00:00 has passed" in command("add", "past", "note", "--at", "2020-01-01T09:00")
+    assert "Warning: 2021-01-01T09:00:00 has passed" in command("edit", "coming", "--at", "2021-01-01T09:00")
+
+    command("pause", "coming")
+    assert "Warning" not in command("edit", "coming", "--at", "2040-01-01T09:00")
+
+
+@pytest.mark.posix("needs time.tzset")
 def test_the_command_line_manages_entries_and_shows_local_time(world, command):
     added = command("add", "report", "note", "--cron", "30 7 * * tue", "--timezone", "Europe/Berlin", "--queue", "slow")
     assert added == "Added report. Next run: Tue 2027-01-05 01:30:00 EST\n"

@@ -182,7 +182,9 @@ def add(invocation: Invocation, /, name: str, task: str, described: _EntryOption
     if "schedule" not in fields:
         raise CommandError("The schedule is missing.", "Give --every, --cron, --at or --solar.", EXIT_USAGE)
     with _schedules(invocation) as schedules:
-        _confirm("Added", name, schedules.add(name, task, replace=replace, **fields))
+        info = schedules.add(name, task, replace=replace, **fields)
+        _confirm("Added", name, info)
+        _warn_if_past(invocation, described.at, info)
 
 
 @schedule.command(cls=CliCommand)
@@ -198,7 +200,10 @@ def edit(invocation: Invocation, /, name: str, task: str | None, described: _Ent
         fields = _fields(described, entry and entry.options)
         if task is not None:
             fields["task"] = task
-        _confirm("Changed", name, schedules.edit(key, **fields))
+
+        info = schedules.edit(key, **fields)
+        _confirm("Changed", name, info)
+        _warn_if_past(invocation, described.at, info)
 
 
 @schedule.command(cls=CliCommand)
@@ -301,6 +306,17 @@ def _local(moment: datetime | None) -> str:
 
 def _confirm(action: str, name: str, info: EntryInfo) -> None:
     click.echo(f"{action} {name}." + (f" Next run: {_local(info.next_run_at)}" if info.next_run_at else ""))
+
+
+def _warn_if_past(invocation: Invocation, at: datetime | None, info: EntryInfo) -> None:
+    """Warn if the time of ``--at`` has passed. A paused entry has no next run either, and gets no warning."""
+    is_active = info.entry is not None and info.entry.enabled
+    if at is not None and is_active and info.next_run_at is None:
+        notice(
+            invocation,
+            f"Warning: {at.isoformat()} has passed, so its run counts as missed. A scheduler sends it at once, "
+            "unless it has done so already, or --missed skip or --deadline leaves it out.",
+        )
 
 
 def _plain(value: Any) -> Any:
