@@ -46,6 +46,7 @@ class RunReporter:
         self._reported: set[int] = set()
         self.is_stopping = False
         """Whether the worker's shutdown has begun."""
+        self._has_withdrawn = False
 
     def report_running(self, age_s: float) -> None:
         """Report the tasks that have been running for `age_s` seconds. Makes no request if the broker knows them."""
@@ -63,17 +64,21 @@ class RunReporter:
                 self._send()
 
     def _send(self) -> None:
-        self._started = [receipt for receipt in self._started if receipt in self._claimed]
-        keys = {receipt.key for receipt in self._started if isinstance(receipt.key, int)}
-        keys.update(self._running)
-        if self.is_stopping:
-            keys.clear()
-        if keys == self._reported:
-            return
         try:
-            self._broker.report_running(sorted(keys))
+            if not self.is_stopping:
+                self._send_changes()
+            elif self._claimed and not self._has_withdrawn:
+                self._broker.withdraw_running()
+                self._has_withdrawn = True
         except UNAVAILABLE_ERRORS as exc:
             self._log("running_not_reported", f"could not report the running tasks to the broker, trying again: {exc}")
         else:
-            self._reported = keys
             self._log.clear("running_not_reported")
+
+    def _send_changes(self) -> None:
+        self._started = [receipt for receipt in self._started if receipt in self._claimed]
+        keys = {receipt.key for receipt in self._started if isinstance(receipt.key, int)}
+        keys.update(self._running)
+        if keys != self._reported:
+            self._broker.report_running(sorted(keys))
+            self._reported = keys
