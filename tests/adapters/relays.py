@@ -1,7 +1,7 @@
 """HTTP servers on loopback that give a real server the peculiarities of another, or stand in for a small service."""
 
 import threading
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -38,16 +38,20 @@ def _passed_on(headers):
 
 
 @contextmanager
-def serving(handle):
-    """Yield the port of a server that answers each `Request` with the `Answer` of `handle`."""
+def serving(answer_to):
+    """Yield the port of a server that answers each `Request` with the `Answer` of `answer_to`."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
         disable_nagle_algorithm = True
 
+        def handle(self):
+            with suppress(ConnectionError):  # workers are killed at the end of a test
+                super().handle()
+
         def do_GET(self):
             body = self.rfile.read(int(self.headers["Content-Length"] or 0))
-            answer = handle(Request(self.command, self.path, _passed_on(self.headers), body))
+            answer = answer_to(Request(self.command, self.path, _passed_on(self.headers), body))
 
             self.send_response_only(answer.status)
             for name, value in (*answer.headers.items(), ("Content-Length", len(answer.body))):

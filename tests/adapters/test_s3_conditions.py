@@ -1,5 +1,6 @@
 """S3 servers that treat the conditions of a write differently: moto, which checks no signatures, behind a relay."""
 
+import time
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -118,3 +119,15 @@ def test_a_condition_that_never_holds_is_an_unknown_error(tmp_path):
         with pytest.raises(BackendUnavailable) as caught:
             store.write([SUCCESS])
         assert is_unknown(caught.value)
+
+
+def test_a_worker_starts_although_its_state_store_is_too_distant_to_list_the_schedules(tmp_path):
+    def distant(request):
+        if "%3Aruns%3A" in request.path:  # there are hundreds of these keys
+            time.sleep(1)
+
+    with server_that_is(distant, tmp_path) as given:
+        given |= {"result_backend": tmp_path.as_uri(), "state_backend": "s3://"}
+        with harness.staged(tmp_path, broker_url=f"sqlite:///{tmp_path}/tasks.db", **given) as stage:
+            stage.begin()
+            assert stage.task("add", 1, 2).delay().get(harness.WAIT_S) == 3

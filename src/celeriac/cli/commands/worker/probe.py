@@ -19,6 +19,7 @@ from msgspec import Struct
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError, LoginRefused
 from celeriac._core.model.ports import Broker
 from celeriac._core.model.stores.facts import Durability
+from celeriac._core.runtime.background import run_within
 from celeriac._core.system.daemons import unpatched_fork
 from celeriac._core.system.processes import CAN_FORK, exit_code, reap, send_signal
 from celeriac._core.system.signals import Signals
@@ -29,6 +30,8 @@ if TYPE_CHECKING:
 
 _WAIT_MAX_S = 60.0
 """Long enough for any reasonable connect timeout, and for purging a few million messages."""
+_SCHEDULES_WAIT_S = 5.0
+"""How long the subprocess reads the schedules for the banner. On a store such as S3, that takes hundreds of requests."""
 _BLOCK = 65536
 
 
@@ -147,7 +150,7 @@ class Probe:
         return reap(self._pid)
 
 
-def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult:
+def _probe_in_process(app: Celeriac, purge: Sequence[str] | None, *, is_subprocess: bool = False) -> ProbeResult:
     """Open the broker and the backend once, to report configuration errors before the worker starts."""
     broker = app._celeriac.make_broker()
     facts = broker.facts
@@ -159,7 +162,7 @@ def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult
         if purge is not None:
             purged = _purge(app, broker, purge)
         _check_backend(app)
-        lacks_scheduler = _lacks_scheduler(app)
+        lacks_scheduler = _lacks_scheduler_in_time(app) if is_subprocess else _lacks_scheduler(app)
     except LoginRefused:
         raise
     except (BrokerUnavailable, BackendUnavailable):
@@ -192,6 +195,12 @@ def _lacks_scheduler(app: Celeriac) -> bool:
     return False
 
 
+def _lacks_scheduler_in_time(app: Celeriac) -> bool:
+    """Like `_lacks_scheduler`, but False if that takes long. It may leave a thread behind, so the process must exit."""
+    answer = run_within(_SCHEDULES_WAIT_S, lambda: _lacks_scheduler(app), "celeriac-probe")
+    return answer.done() and answer.result()
+
+
 def _check_backend(app: Celeriac) -> None:
     backend = app._celeriac.make_backend()
     if backend is not None:
@@ -203,7 +212,7 @@ def _reply_and_exit(app: Celeriac, purge: Sequence[str] | None, writer: int) -> 
     """Write the reply in the forked child, then exit without running the parent's cleanup."""
     try:
         try:
-            reply = _Reply(_probe_in_process(app, purge))
+            reply = _Reply(_probe_in_process(app, purge, is_subprocess=True))
         except CommandError as exc:
             reply = _Reply(error=_ProbeError(exc.message, exc.hint, exc.exit_code))
         except CeleriacError as exc:
