@@ -6,7 +6,7 @@ transactions. Each message is one row, which a worker claims with a lease instea
 Read `schema.py` first, which has the tables, and then `messages.py`, which publishes, claims and settles. `dialects.py`
 has what differs between the databases, and `django.py` uses one of Django's databases for ``django://``. Leases,
 wakeups, deadlines and failover are described in `adapters/__init__.py`. `stalls.py` keeps the calls that time out from
-using up the server's connections.
+using up the server's connections, and `poolers.py` from using up a pooler's.
 
 Terms
 -----

@@ -36,6 +36,7 @@ from celeriac.adapters.sql import dialects, hosts
 from celeriac.adapters.sql.deadlines import Timeout, WatchedCall, current_call, socket_of
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
 from celeriac.adapters.sql.pool import SqlPool, shared_pool
+from celeriac.adapters.sql.poolers import greeter
 from celeriac.adapters.sql.stalls import CommitsStalled, await_stalled_commits, limit_mysql_lock_waits
 from celeriac.adapters.sql.statements import SqlAttempt, array_parameter, use_pipelines
 from celeriac.adapters.sql.tls import LIBPQ_DRIVERS, DatabaseTls
@@ -462,15 +463,18 @@ def _connect(
 ) -> Any:
     """Open a driver's connection within the time that the caller has left. `timeout_s` is for calls without a limit."""
 
-    def connect(arguments: Mapping[str, Any]) -> Any:
+    def log_in(arguments: Mapping[str, Any]) -> Any:
         login = {} if credentials is None else dict(zip(("user", "password"), credentials(), strict=True))
         return open_driver(*args, **{**arguments, **{name: value for name, value in login.items() if value}})
 
     call = current_call.get()
-    several = hosts.hosts_in(kwargs) if dialect.driver in LIBPQ_DRIVERS else []
+    left_s = timeout_s if call is None else call.left_s
+    # Without a limit, as in an atomic task, the caller waits for a pooler and abandons no connection.
+    needs_greeting = call is not None and dialect.name == POSTGRESQL
+    connect = partial(greeter.connect, log_in, time.monotonic() + left_s) if needs_greeting else log_in
 
+    several = hosts.hosts_in(kwargs) if dialect.driver in LIBPQ_DRIVERS else []
     if several:
-        left_s = timeout_s if call is None else call.left_s
         host, connection = hosts.connect_to_any(several, kwargs, connect, left_s, dialect.dbapi.OperationalError)
         record.info["host"] = host
         return connection
@@ -478,7 +482,7 @@ def _connect(
     if call is None:
         return connect(kwargs)
     # The drivers' own timeouts are whole seconds, and leave out the name lookup or the login.
-    future = run_within(call.left_s, partial(connect, kwargs), "sql-connect")
+    future = run_within(left_s, partial(connect, kwargs), "sql-connect")
     if future.done():
         return future.result()
     future.add_done_callback(close_unused)
@@ -486,7 +490,7 @@ def _connect(
 
 
 def _watch_new_connection(connection: Any, record: Any) -> None:
-    """Watch the statements that set a connection up. A paused pooler accepts the login and answers none of them."""
+    """Watch the statements that set a connection up, like those of the call itself."""
     record.info["socket"] = socket_of(connection)
     if (call := current_call.get()) is not None:
         call.socket = record.info["socket"]
