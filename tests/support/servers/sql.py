@@ -241,9 +241,9 @@ class MySqlServer:
 
 
 class PgBouncer(SqlServer):
-    """PgBouncer in transaction mode, in front of all databases of a server."""
+    """PgBouncer in front of all databases of a server. It is in transaction mode, unless `settings` say otherwise."""
 
-    def __init__(self, postgres: PostgresServer) -> None:
+    def __init__(self, postgres: PostgresServer, **settings: object) -> None:
         server = program_path("pgbouncer")
         folder, self.port, self.postgres = _folder(), free_port(), postgres
         self.root = f"postgresql://test@127.0.0.1:{self.port}/postgres"
@@ -252,7 +252,7 @@ class PgBouncer(SqlServer):
             f"[databases]\n* = host=127.0.0.1 port={postgres.port}\n"
             f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {self.port}\nunix_socket_dir =\n"
             "pool_mode = transaction\nserver_round_robin = 1\nauth_type = trust\nauth_file = users\n"
-            "admin_users = test\n"
+            "admin_users = test\n" + "".join(f"{name} = {value}\n" for name, value in settings.items())
         )
         self._set_up(folder, "pgbouncer", [server, "pgbouncer.ini"])
 

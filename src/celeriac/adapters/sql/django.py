@@ -318,7 +318,13 @@ def _translate(url: str, options: Mapping[str, Any], is_backend: bool = False) -
 
     # A `partial` of plain values, because the broker and the backend share an engine only if this has the same `repr`.
     setup = partial(_set_up_engine, alias, {**engine.get("connect_args", {}), **options.get("connect_args", {})})
-    own = {"engine_options": engine, "engine_setup": setup, "join_caller": partial(_join, alias, is_backend)}
+    own: dict[str, Any] = {
+        "engine_options": engine,
+        "engine_setup": setup,
+        "join_caller": partial(_join, alias, is_backend),
+    }
+    if is_testing():
+        own["listen_url"] = None  # it does not name the test database
 
     return address.render_as_string(), {
         "create_tables": False,

@@ -40,12 +40,13 @@ class Listener:
     Args:
         channel: Returns the name of the channel, which may differ in a forked child.
         options: Those of the database, ``polling_interval`` in seconds, and ``listen_url``, a URL of the same database
-            that bypasses a pooler.
+            that keeps one session for each connection.
     """
 
     def __init__(self, db: Database, channel: Callable[[], str], options: Mapping[str, Any]) -> None:
         direct = options.get("listen_url")
-        self._db = Database(direct, options) if direct else db
+        # The setup of ``django://`` would replace the address with that of Django's database.
+        self._db = Database(direct, {**options, "engine_setup": None}) if direct else db
         """The database on which the thread listens. With ``listen_url``, this object opens and closes it."""
         self._main_db = db
         """The database as the other connections reach it. Without ``listen_url``, it is the same as `_db`."""
@@ -53,7 +54,7 @@ class Listener:
         self._channel = channel
         self.interval_s = parse_seconds_option(options, ("polling_interval",), _POLL_S)
         self.is_possible = self._db.url.get_driver_name() == "psycopg"
-        """Whether notifications can be received at all. It turns False if the connection leads to a pooler."""
+        """Whether notifications can be received at all. It turns False if a pooler is found without ``listen_url``."""
         self._reset()
         _listeners.add(self)
 
@@ -134,7 +135,7 @@ class Listener:
             stop.close()
 
     def _listen(self, stop: Wakeup, backoff: Backoff) -> None:
-        """Dispatch notifications until `stop` is readable. Return at once if the connection goes through a pooler."""
+        """Dispatch notifications until `stop` is readable. Return at once if the main URL leads to a pooler."""
         if self._owns_db:
             self._db.open(lambda: None)
 
@@ -153,7 +154,9 @@ class Listener:
                 stack.callback(pooled.invalidate)
                 stack.callback(conn.close)
 
-                if not is_direct(conn):  # a pooler would accept LISTEN and give the notifications to others
+                # A pooler in transaction mode would accept LISTEN and give the notifications to others. The test cannot
+                # tell it from a proxy that keeps the session, so a ``listen_url`` is trusted.
+                if not self._owns_db and not is_direct(conn):
                     self.is_possible = False
                     return
                 # Senders notify a channel only while some session holds this shared lock on it.

@@ -229,14 +229,3 @@ def test_a_waiting_consumer_is_notified_also_after_its_connection_was_lost(postg
             assert received.result(WAIT_S) == [("topic", b"1")]
         finally:
             subscription.close()
-
-
-@pytest.mark.proof
-def test_nothing_listens_through_a_pooler_unless_a_direct_url_is_given(pgbouncer_server, opened):
-    url = pgbouncer_server.new_database()
-    direct = url.replace(str(pgbouncer_server.port), str(pgbouncer_server.postgres.port), 1)
-    listening = "SELECT pid FROM pg_stat_activity WHERE query LIKE 'LISTEN%' AND datname = current_database()"
-    opened(url).take(["q"], 1, 0.5)
-    assert sql(direct, listening) == []
-    opened(url, listen_url=direct).take(["q"], 1, 0.01)
-    eventually(lambda: sql(direct, listening))
