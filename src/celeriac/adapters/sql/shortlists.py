@@ -19,6 +19,9 @@ were committed. Other databases offer only the ids of new messages and the times
 commit. There, the whole list ends after `INEXACT_LIFE_S`, or after `LIFE_PER_LANE_S` for each lane that it leaves out
 if that is longer.
 
+Beside an old snapshot (`bounds.py`), the empty lanes are worth leaving out too, because their index keeps the entries
+of all their finished messages. A consumer then makes a list as soon as one page has held all lanes with ready messages.
+
 A list is also dropped when it no longer saves work: if it is longer than the number of lanes that it leaves out, or if
 more messages than that have appeared.
 """
@@ -41,6 +44,18 @@ INEXACT_LIFE_S = 1.8
 """As long as a lost notification can delay a message on PostgreSQL."""
 EXACT_LIFE_S = 300.0
 """The life of a list on PostgreSQL. Reading all lanes then finds rows that somebody has changed by hand."""
+_EMPTY_LANES = 1000
+"""Beside an old snapshot, a list is taken to leave out so many empty lanes. Their number is unknown."""
+
+TRANSACTIONS_SINCE = """(
+    SELECT running AS low, running AS high FROM txid_snapshot_xip(CAST(:snapshot AS txid_snapshot)) AS running
+    UNION ALL SELECT txid_snapshot_xmax(CAST(:snapshot AS txid_snapshot)),
+        greatest(txid_snapshot_xmax(txid_current_snapshot()), txid_current_if_assigned())
+) AS since"""
+"""PostgreSQL's table of the ranges of ids of the transactions that were running at ``snapshot``, or began later.
+
+The upper bound leaves out the rows of a restored dump, whose transaction ids are those of another server.
+"""
 
 
 class ClosedLanes(NamedTuple):
@@ -62,6 +77,8 @@ class ReadPoint(NamedTuple):
     """Changes if the server may have been restarted or replaced. The new one may use the same ids again."""
     snapshot: str = ""
     """On PostgreSQL, a snapshot in its text form."""
+    has_old_snapshot: bool = False
+    """On PostgreSQL, whether the claim has bounds, because the rows of finished messages are kept."""
     last_id: int = 0
     """On other databases, the id of the newest message."""
     last_returned_at: float = 0.0
@@ -93,8 +110,9 @@ class Shortlist:
 
     @property
     def left_out_count(self) -> int:
-        """The most lanes with ready messages that the list may be leaving out."""
-        return len(self._closed.skipped) + len(self._closed.paused) + len(self.held_up)
+        """The most lanes that a walk through all of them would have to pass over."""
+        empty_count = _EMPTY_LANES if self.point.has_old_snapshot else 0
+        return len(self._closed.skipped) + len(self._closed.paused) + len(self.held_up) + empty_count
 
     @property
     def saves_work(self) -> bool:

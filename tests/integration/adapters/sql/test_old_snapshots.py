@@ -1,6 +1,7 @@
 """Consuming while PostgreSQL 15 keeps deleted rows for an old snapshot; see "Routine Vacuuming" in its manual."""
 
 import math
+import random
 import time
 from contextlib import closing
 from types import SimpleNamespace
@@ -14,6 +15,7 @@ from celeriac.adapters.sql import bounds
 from celeriac.adapters.sql.broker import SqlBroker
 from support.databases import clean_url, variants
 from support.servers.sql import sql
+from support.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
 
@@ -65,7 +67,18 @@ def churn(site, rounds):
         assert not site.consumer.take(["q", "second"], 1, 0)
 
 
-def costly_statements(site):
+def churn_lanes(site, rounds):
+    """Leave the deleted rows of fair and ordered messages, most of them with a lane of their own."""
+    for number in range(rounds):
+        site.other.publish([message(str(n), lane=f"{number}-{n}", ordered=n % 2 == 0) for n in range(ROWS)])
+        taken = site.consumer.take(["q"], ROWS, 0)
+        assert len(taken) == ROWS
+        site.consumer.settle([Settlement(each.receipt, Ack()) for each in taken])
+    for _ in range(3):
+        assert not site.consumer.take(["q"], 1, 0)
+
+
+def costly_statements(site, **fields):
     """Run each recurring statement, and return those that read 100 or more pages of the message table and its indexes."""
     broker, pages = site.consumer, []
     count = """
@@ -87,7 +100,7 @@ def costly_statements(site):
             conn.connection.info["in_write"] = statement.startswith("BEGIN") or None
 
     sa.event.listen(broker.database.check_open(), "before_cursor_execute", measure)
-    broker.publish([message("one"), message("two", eta_at=time.time() + 0.01)])
+    broker.publish([message("one", **fields), message("two", eta_at=time.time() + 0.01, **fields)])
     (one,) = broker.take(["q", "second"], 1, 0)
     assert broker.extend([one.receipt], 600) == []
     broker.sweep()
@@ -110,6 +123,131 @@ def test_no_recurring_statement_reads_the_deleted_rows(site):
     churn(site, 1)
     site.other.publish([message("backlog", "elsewhere")] * 500)
     assert costly_statements(site) == {}
+
+
+def test_finished_messages_in_lanes_slow_down_neither_plain_messages_nor_other_lanes(site):
+    churn(site, 1)
+    churn_lanes(site, 3)
+    assert costly_statements(site) == {}
+    for ordered in (False, True):
+        costly_statements(site, lane="first", ordered=ordered)  # it reads all lanes of its kind once
+        assert costly_statements(site, lane="second", ordered=ordered) == {}
+
+    site.other.publish([message("backlog", "elsewhere")] * 500)
+    sql(site.url, "VACUUM ANALYZE celeriac.celeriac_message")
+    churn_lanes(site, 1)
+    assert costly_statements(site) == {}
+
+
+def test_messages_that_wait_in_lanes_from_before_slow_down_no_plain_message(site):
+    site.consumer.lanes.skip_lanes(frozenset({"limited"}))
+    site.other.publish([message("running", lane="held", ordered=True)])
+    assert names(site.consumer.take(["q"], 1, 0)) == ["running"]
+    site.other.publish([message("next", lane="held", ordered=True), *[message("waiting", lane="limited")] * 150])
+    churn(site, 2)
+    churn_lanes(site, 2)
+    assert costly_statements(site) == {}
+
+
+def stop_surveys(site, monkeypatch):
+    """Make a last survey, whose bounds then stay."""
+    monkeypatch.setattr(bounds, "CHECK_EACH_S", 3600)
+    assert not site.consumer.take(["q"], 1, 0)
+
+
+@pytest.mark.never_rerun
+@pytest.mark.parametrize("cause", ["late commit", "requeue", "delay"])
+def test_no_ordered_message_overtakes_one_that_is_outside_the_bounds(site, monkeypatch, cause):
+    consumer, other = site.consumer, site.other
+    first = message("first", lane="a", ordered=True)
+    churn(site, 1)
+    with psycopg.connect(site.url) as late:
+        if cause == "late commit":
+            other.transactions.publish_in(late, [first])
+        elif cause == "requeue":
+            other.publish([first])
+            (claimed,) = other.take(["q"], 1, 0)
+            other.extend([], 600)
+        else:
+            other.publish([message("first", lane="a", ordered=True, eta_at=time.time() + 3600)])
+        churn_lanes(site, 1)
+        stop_surveys(site, monkeypatch)
+
+    if cause == "requeue":
+        other.settle([Settlement(claimed.receipt, Requeue())])
+    elif cause == "delay":
+        sql(site.url, "UPDATE celeriac_message SET due_at = 0")
+        other.wakeups.delays.note_new()
+        other.wakeups.delays.promote_if_due(is_notified=False)
+    assert not consumer.take(["q"], 9, 0), "it is outside the bounds"
+
+    other.publish([message("second", lane="a", ordered=True)])
+    taken = consumer.take(["q"], 9, 0)
+    assert names(taken) == ["first"]
+    assert names(consumer.settle([Settlement(taken[0].receipt, Ack())], ClaimRequest(("q",), 9)).deliveries) == [
+        "second"
+    ]
+
+
+@pytest.mark.never_rerun
+@pytest.mark.parametrize("ordered", [False, True])
+def test_a_survey_finds_each_message_that_appears_in_a_lane_behind_the_deleted_rows(site, ordered):
+    consumer, other = site.consumer, site.other
+    churn(site, 1)
+    other.publish([message(name, lane=name, ordered=ordered) for name in ("requeued", "retried", "revived")])
+    claimed = {each.message.id: each.receipt for each in other.take(["q"], 3, 0)}
+    other.extend([], 600)
+    other.settle([Settlement(claimed["revived"], Bury("why"))])
+
+    with psycopg.connect(site.url) as late:
+        other.transactions.publish_in(late, [message("late", lane="late", ordered=ordered)])
+        churn_lanes(site, 1)
+        causes = {
+            "requeued": lambda: other.settle([Settlement(claimed["requeued"], Requeue())]),
+            "retried": lambda: other.settle([Settlement(claimed["retried"], Requeue(after_s=1e-6))]),
+            "revived": lambda: other.admin.revive(["revived"]),
+            "late": late.commit,
+        }
+        for name, cause in causes.items():
+            cause()
+            assert names(consumer.take(["q"], 9, WAIT_S)) == [name]
+            for _ in range(2):
+                assert not consumer.take(["q"], 9, 0)
+
+
+@pytest.mark.never_rerun
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.proof) for n in range(1, 6))])
+def test_lanes_stay_in_order_amid_requeues_and_outdated_bounds(site, monkeypatch, seed):
+    """The ids are far apart, so that a message leaves the bounds as soon as a survey sees it claimed."""
+    chance = random.Random(seed)
+    churn(site, 1)
+    sql(site.url, f"ALTER SEQUENCE celeriac_message_id_seq INCREMENT {ROWS}")
+    site.other.extend([], 600)
+    waiting = {lane: [] for lane in "abcde"}
+    running = []
+
+    for step in range(2000):
+        is_draining = step >= 150
+        if is_draining and not any(waiting.values()):
+            return
+        if not is_draining and chance.random() < 0.4:
+            lane = chance.choice(list(waiting))
+            site.other.publish([message(str(step), lane=lane, ordered=True)])
+            waiting[lane].append(str(step))
+
+        monkeypatch.setattr(bounds, "CHECK_EACH_S", chance.choice([0, 0.05]))
+        broker = site.consumer if is_draining or chance.random() < 0.8 else site.other
+        for each in broker.take(["q"], chance.randint(1, 4), 0):
+            assert each.message.id == waiting[each.message.lane][0]
+            running.append((broker, each))
+
+        if running and chance.random() < 0.7:
+            broker, each = running.pop(chance.randrange(len(running)))
+            verdict = chance.choice([Ack(), Ack(), Requeue(), Requeue(after_s=1e-6)])
+            assert not broker.settle([Settlement(each.receipt, verdict)]).stale
+            if verdict == Ack():
+                waiting[each.message.lane].pop(0)
+    pytest.fail(f"never delivered: {waiting}")
 
 
 def test_messages_that_appear_behind_the_deleted_rows_are_delivered_in_order(site):
