@@ -5,6 +5,7 @@ import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from itertools import takewhile
 
 import pytest
 import sqlalchemy as sa
@@ -151,7 +152,10 @@ def test_a_lane_that_cannot_be_stored_is_refused(tmp_path, opened, lane):
 
 
 def cost_of(broker, call):
-    """Return the result of a call, its number of statements on a queue, and the pages (PostgreSQL) or rows that its writes read."""
+    """Return the result of a call, its number of statements on a queue, and the pages (PostgreSQL) or rows that its writes read.
+
+    A survey is left out. It reads each new row once, and whether one falls due depends on the clock.
+    """
     counter = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relname LIKE 'celeriac_message%'"
     is_mysql, statements, reads = broker.facts.name == "mysql", [], [0]
 
@@ -163,6 +167,12 @@ def cost_of(broker, call):
                     cursor.execute("BEGIN")
                 cursor.execute("SHOW SESSION STATUS LIKE 'Handler_read%'" if is_mysql else counter)
                 reads.append(sum(int(row[-1]) for row in cursor.fetchall()) * (1 if statement == "COMMIT" else -1))
+        if statement == "COMMIT":
+            was_survey = any(
+                "pg_locks" in each for each in takewhile(lambda each: "BEGIN" not in each, statements[::-1])
+            )
+            if was_survey:
+                del reads[-2:]
 
     with statements_of(broker, note):
         result = call()
