@@ -12,8 +12,14 @@ from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.calls.call import Call
-from celeriac._core.model.calls.hidden import SECRETS, HiddenArguments, hidden_from_programs, in_signatures
-from celeriac._core.model.marks.internal_tasks import ITEM_TASKS
+from celeriac._core.model.calls.hidden import (
+    ITEM_TASKS,
+    SECRETS,
+    HiddenArguments,
+    hidden_from_programs,
+    in_signatures,
+    masked_reprs,
+)
 from celeriac._core.wire.saferepr import DEPTH_MAX, saferepr
 from celeriac._settings.serializers import hidden_by_settings
 
@@ -112,13 +118,13 @@ def hide_in_answer(app: AppLike, command: str, answer: Any, *, is_shown: bool) -
             hidden = hidden_of(app, str(item["name"]), has_positional=item["args"] not in ("()", "[]", [], None))
             _hide_in_call(item, hidden if is_shown else hidden_from_programs(hidden))
             if is_shown and item["name"] in ITEM_TASKS:
-                item["kwargs"] = _without_items(app, item["kwargs"])
+                item["kwargs"] = _without_items(app, item["name"], item["kwargs"])
 
 
-def _without_items(app: AppLike, kwargs: Any) -> Any:
+def _without_items(app: AppLike, name: str, kwargs: Any) -> Any:
     """Mask the items in the keyword arguments of a map, or in their text, if its task has a hidden parameter."""
     text = kwargs if isinstance(kwargs, str) else saferepr(kwargs)
-    masked = in_signatures(partial(hidden_of, app), text)
+    _, masked = masked_reprs(partial(hidden_of, app), name, "", text)
     return kwargs if masked == text else masked
 
 

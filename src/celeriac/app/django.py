@@ -11,7 +11,7 @@ import os
 import threading
 from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, cast
 
 import django
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
@@ -129,9 +129,8 @@ def _manage_connections(**_: Any) -> None:
 
 def _touch_caches() -> None:
     """Make Django set the context variable in which it keeps its caches, without creating one."""
-    handler: Any = caches
-    handler["celeriac-probe"] = None
-    del handler["celeriac-probe"]
+    caches["celeriac-probe"] = cast("Any", None)
+    del caches["celeriac-probe"]
 
 
 def _has_no_connections(task: TaskLike) -> bool:

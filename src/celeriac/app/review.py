@@ -7,7 +7,6 @@ from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
 from celeriac._client.options import autoretry_option
-from celeriac._client.periodic_names import shown_name
 from celeriac._client.protocols import AppInternalsLike, AppLike
 from celeriac._core.model.calls.options import CALL_OPTIONS
 from celeriac._core.model.errors import CeleriacError
@@ -17,6 +16,7 @@ from celeriac._core.wire.serialization.registry import SERIALIZERS, find_seriali
 from celeriac._settings.default_store import Doubt
 from celeriac.app.annotations import ALL_TASKS
 from celeriac.schedules import describe_missing_minute
+from celeriac.schedules.names import shown_name
 
 _RETRY_OPTIONS = CALL_OPTIONS | {"args", "kwargs", "max_retries"}
 

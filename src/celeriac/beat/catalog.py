@@ -16,7 +16,6 @@ from typing import Any, Literal
 
 from msgspec import Struct, structs
 
-from celeriac._client.periodic_names import listed_name, with_shown_names
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.model.errors import CeleriacError, CeleriacWarning, EncodeError, ImproperlyConfigured
 from celeriac._core.model.ids import new_id
@@ -49,6 +48,7 @@ from celeriac.schedules.entries import (
     make_entry,
     refuse_unclear_times,
 )
+from celeriac.schedules.names import listed_name, with_shown_names
 
 _TIMING_FIELDS = ("schedule", "relative", "timezone", "enabled", "task")
 """Changing one of these starts the entry anew, so that no earlier time counts as missed."""

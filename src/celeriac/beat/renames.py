@@ -28,9 +28,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from celeriac._client.periodic_names import shown_name
 from celeriac.beat.store import PAUSED, EntryOrigin, ScheduleStore, decode_fields, entry_name_of, fingerprint_of
 from celeriac.schedules.entries import make_entry
+from celeriac.schedules.names import shown_name
 
 log = logging.getLogger("celeriac.beat")
 

@@ -27,7 +27,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._client.periodic_names import shown_name, with_shown_names
 from celeriac._client.protocols import TaskLike
 from celeriac._core.model.errors import (
     BackendError,
@@ -77,6 +76,7 @@ from celeriac.beat.ticks import DueRun, overlap_key, tick_id, tick_options
 from celeriac.result import AsyncResult
 from celeriac.schedules import BaseSchedule, clocked, crontab
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry, make_entry
+from celeriac.schedules.names import shown_name, with_shown_names
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

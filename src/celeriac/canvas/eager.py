@@ -20,11 +20,13 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 from datetime import datetime, timezone
+from functools import partial
 from typing import Any
 
 from msgspec import Struct, structs
 
 from celeriac._client.calls import prepare_eager_call
+from celeriac._client.hidden import hidden_of_known
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.resolved import ResolvedOptions
 from celeriac._core.execution.body import execute, raised_outcome
@@ -35,12 +37,12 @@ from celeriac._core.execution.signals import RunSignals
 from celeriac._core.execution.workflow import Workflow, read_workflow
 from celeriac._core.model import states
 from celeriac._core.model.calls.call import Call, RequestFields
-from celeriac._core.model.calls.hidden import hides_all
+from celeriac._core.model.calls.hidden import hides_all, masked_reprs
 from celeriac._core.model.calls.result_handle import tuple_if_handle
 from celeriac._core.model.errors import CallRefused, EncodeError, Replaced, Retry
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Serializer
-from celeriac._core.model.runs.context import LINKS, Run, RunEnvironment, amend_fields, context_of
+from celeriac._core.model.runs.context import LINKS, Run, RunEnvironment, amend_fields, context_of, enter_run, leave_run
 from celeriac._core.model.runs.run import Outcome, ResultPolicy
 from celeriac._core.model.times.clock import CallerClock
 from celeriac._core.model.workflows.chords import ChordHeader, CompletedHeader, HeaderResult
@@ -357,7 +359,7 @@ class _EagerSession:
             if workflow is not None and not isinstance(outcome.raised, Replaced):
                 workflow.count_in_chord(outcome)
             if self.app._celeriac.follows_celery:
-                log_outcome(task, fields, outcome, has_follow_ups=bool(run.retry_calls))
+                self._log_outcome(run, fields, outcome)
         except BaseException:
             signals.postrun(None)
             raise
@@ -367,6 +369,17 @@ class _EagerSession:
             runner.close()
             run.is_over = True
         return run, outcome, workflow
+
+    def _log_outcome(self, run: Run, fields: RequestFields, outcome: Outcome) -> None:
+        """Log an outcome as a worker does: without secret arguments, and with its run as the current one."""
+        shown = masked_reprs(partial(hidden_of_known, self.app), fields.task, fields.argsrepr, fields.kwargsrepr)
+        token = enter_run(run)
+        try:
+            log_outcome(
+                run.task, structs.replace(fields, masked_reprs=shown), outcome, has_follow_ups=bool(run.retry_calls)
+            )
+        finally:
+            leave_run(token)
 
     def _round_trip(self, run: Run, outcome: Outcome) -> Outcome:
         """Round-trip the return value through the result serializer. A value that cannot be encoded fails the task."""

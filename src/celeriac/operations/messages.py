@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import partial
 
 import msgspec
 from msgspec import Struct
@@ -12,7 +11,7 @@ from celeriac._client.hidden import hidden_of
 from celeriac._client.protocols import AppLike
 from celeriac._core.execution.chords import ChordPosition, chord_position, skipped_positions
 from celeriac._core.model.calls.call import RequestFields
-from celeriac._core.model.calls.hidden import in_signatures
+from celeriac._core.model.calls.hidden import HiddenArguments, masked_reprs
 from celeriac._core.model.errors import CeleriacError, InvalidArgument
 from celeriac._core.model.message import DeadLetter, Head, Message, Priority
 from celeriac._core.model.workflows.derived_ids import is_derived
@@ -108,16 +107,18 @@ def describe_message(app: AppLike, message: Message) -> TaskMessage:
     """Return the call that a message holds, without its hidden arguments, which its sender may not have masked."""
     head = head_of(message)
     has_positional = head.argsrepr not in {"", "()", "[]"}
-    args, kwargs = hidden_of(app, head.task, has_positional=has_positional).in_reprs(head.argsrepr, head.kwargsrepr)
-    hidden_of_task = partial(hidden_of, app)
 
+    def hidden_of_task(name: str) -> HiddenArguments:
+        return hidden_of(app, name, has_positional=has_positional or name != head.task)
+
+    args, kwargs = masked_reprs(hidden_of_task, head.task, head.argsrepr, head.kwargsrepr)
     return TaskMessage(
         id=message.id,
         task=message.task,
         name=head.shadow or head.task,
         queue=message.queue,
-        args=in_signatures(hidden_of_task, args),
-        kwargs=in_signatures(hidden_of_task, kwargs),
+        args=args,
+        kwargs=kwargs,
         priority=message.priority,
         retries=head.retries,
         parent_id=head.parent_id,

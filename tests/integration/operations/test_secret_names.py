@@ -9,7 +9,7 @@ import pydantic
 import pytest
 
 from celeriac import Celeriac, durable, xstarmap
-from celeriac._core.model.calls.hidden import MASK, SECRETS, HiddenArguments
+from celeriac._core.model.calls.hidden import MASK, SECRETS, HiddenArguments, masked_reprs
 from celeriac._core.monitoring.history.runs import TaskRun
 from celeriac._core.monitoring.history.writer import HistoryWriter
 from celeriac.console import console_app
@@ -86,6 +86,21 @@ def test_the_event_of_a_sent_task_shows_no_secret(app):
         log_in.apply_async(("ann", SECRET), queue="sent")
         capture.result()
     assert [event["args"] for event in events] == [repr(("ann", MASK))]
+
+
+@pytest.mark.parametrize(
+    ("task", "items", "shown"),
+    [
+        ("celery.starmap", "[('s3cret', 'ann'), ['s3cret', (1, 2)]]}", "[('*', 'ann'), ['*', (1, 2)]]}"),
+        ("celery.chunks", "[('s3cret',)], 'n': 2}", "[('*',)], 'n': 2}"),
+        ("celery.starmap", "[('s3cret', 'ann'), ('s3c...", "[('*', 'ann'), ('*'"),
+        ("celery.map", "['s3cret', ('s3cret', 's3cret')]}", "['*', '*']}"),
+    ],
+)
+def test_the_items_of_a_map_are_masked_by_position_even_if_cut_off(task, items, shown):
+    hidden = {"log_in": HiddenArguments("password", positions=(0,), has_parameter=True)}
+    start = "{'task': log_in(), 'it': "
+    assert masked_reprs(hidden.get, task, "()", start + items) == ("()", start + shown.replace("*", MASK))
 
 
 def test_the_items_of_a_map_are_masked_only_if_its_task_has_a_secret_parameter(app):

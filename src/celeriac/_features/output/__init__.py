@@ -53,6 +53,7 @@ Read `rules.py` first, and then `run.py`. The modules are imported at their firs
 - `interceptor.py` is the worker's part. It has a repeated run withdraw the values of the earlier attempt.
 - `writers.py` has the buffers and the threads that write them.
 - `states.py` implements `Task.update_state`, and decides whether a state is written at once, buffered or skipped.
+- `thread_progress.py` finds the run for `Task.progress` on a library's thread.
 - `members.py` derives the progress of a task that waits for a group or a chord.
 - `lifetimes.py` computes how long output is kept.
 

@@ -15,7 +15,6 @@ import click
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from celeriac._client.periodic_names import listed_name, stored_name, with_shown_names
 from celeriac._core.model.times.iso import moment_at, parse_iso
 from celeriac._core.rules.options import with_reprs
 from celeriac._core.runtime.plain_text import escape_controls
@@ -30,6 +29,7 @@ from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, su
 from celeriac.cli.output import as_data
 from celeriac.cli.typed_options import pass_group, stacked
 from celeriac.schedules import solar
+from celeriac.schedules.names import listed_name, stored_name, with_shown_names
 from celeriac.schedules.text import describe_schedule
 
 if TYPE_CHECKING:

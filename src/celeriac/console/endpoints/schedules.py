@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from celeriac._client.periodic_names import stored_name, with_shown_names
 from celeriac._core.model.calls.hidden import masked_reprs
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.monitoring.search import Match, Search
@@ -18,6 +17,7 @@ from celeriac.console.as_data import listed_arguments
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
 from celeriac.schedules.entries import PeriodicEntry
+from celeriac.schedules.names import stored_name, with_shown_names
 from celeriac.schedules.text import describe_schedule
 
 _NEXT_RUNS = 3

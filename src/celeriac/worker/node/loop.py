@@ -45,9 +45,8 @@ from celeriac._core.engine.interrupts import limits_of
 from celeriac._core.engine.state import EngineState, InFlightJob
 from celeriac._core.execution.failures import final_record
 from celeriac._core.logs import tasks as log_tasks
-from celeriac._core.model.calls.hidden import masked_head, may_name_secret
+from celeriac._core.model.calls.hidden import ITEM_TASKS, masked_head, may_name_secret
 from celeriac._core.model.errors import SchemaTooNew
-from celeriac._core.model.marks.internal_tasks import ITEM_TASKS
 from celeriac._core.model.message import Ack, Bury, Delivery, Head, Receipt, Record, Settlement, Verdict, history_of
 from celeriac._core.model.states import STARTED, SUCCESS
 from celeriac._core.pools.memory_limits import MemoryWatch, memory_limits_of

@@ -159,8 +159,8 @@ class HiddenArguments(Struct, frozen=True):
 ALL_HIDDEN = HiddenArguments(".*", is_all=True)
 SECRETS = HiddenArguments(_BUILT_IN_NAMES)
 """What is hidden of every task without any setting."""
-_MAP_ITEMS = HiddenArguments("it")
-"""Hides the items of a map, whose keyword arguments are ``{'task': shop.pay(), 'it': [(7, 'eur')]}``."""
+ITEM_TASKS = frozenset({"celery.map", "celery.starmap", "celery.chunks"})
+"""The tasks whose keyword arguments hold the calls of another, as in ``{'task': shop.pay(), 'it': [(7, 'eur')]}``."""
 
 
 HiddenOf = Callable[[str], HiddenArguments | None]
@@ -168,8 +168,10 @@ HiddenOf = Callable[[str], HiddenArguments | None]
 
 
 def masked_reprs(hidden_of: HiddenOf, task: str, args: str, kwargs: str) -> tuple[str, str]:
-    """Return the `repr` of a call's arguments without what is hidden, also of the signatures among them."""
+    """Return the `repr` of a call's arguments without what is hidden, also of its signatures and the items of a map."""
     args, kwargs = (hidden_of(task) or SECRETS).in_reprs(args, kwargs)
+    if task in ITEM_TASKS:
+        kwargs = _in_items(hidden_of, kwargs, is_starred=task != "celery.map")
     return in_signatures(hidden_of, args), in_signatures(hidden_of, kwargs)
 
 
@@ -182,21 +184,61 @@ def masked_head(hidden_of: HiddenOf, head: Head) -> Head:
 def in_signatures(hidden_of: HiddenOf, text: str) -> str:
     """Mask the positional arguments of each signature in a `repr` whose task has a hidden parameter.
 
-    All of them are masked, because arguments that are given later come first, and shift the others. The items of a map
-    of such a task are its positional arguments too.
+    All of them are masked, because arguments that are given later come first, and shift the others.
     """
-    has_secret_task = False
     # From the last to the first, so that a change does not move those that are left.
     for found in reversed([*_SIGNATURE.finditer(text)]):
         hidden = hidden_of(found[1] or _MAP_METHOD.sub("", found[2]))
         if hidden is not None and (hidden.positions or hidden.rest_from is not None):
             rest, _ = replace(hidden, rest_from=0).in_reprs(text[found.end() :], "")
             text = text[: found.end()] + rest
-            has_secret_task = True
-
-    if has_secret_task:
-        _, text = _MAP_ITEMS.in_reprs("", text)
     return text
+
+
+def _in_items(hidden_of: HiddenOf, kwargs: str, *, is_starred: bool) -> str:
+    """Mask the items of a map. Each is the first argument of the mapped task or, if `is_starred`, a list of them."""
+    found = _SIGNATURE.search(kwargs)
+    hidden = found and hidden_of(found[1] or found[2])
+    if not hidden or not hidden.has_parameter:
+        return kwargs
+
+    for start, end in reversed(_item_spans(kwargs)):
+        item = kwargs[start:end].strip()
+        if item in {"", "..."}:
+            continue
+
+        if is_starred and item.startswith(("(", "[")):
+            masked, _ = hidden.in_reprs(item, "")
+        elif is_starred or 0 in hidden.positions or hidden.rest_from == 0:
+            masked = repr(MASK)
+        else:
+            continue
+        kwargs = kwargs[:start] + kwargs[start:end].replace(item, masked) + kwargs[end:]
+    return kwargs
+
+
+def _item_spans(kwargs: str) -> list[tuple[int, int]]:
+    """Return where each item of a map begins and ends in the `repr` of its keyword arguments, which may be cut off."""
+    spans: list[tuple[int, int]] = []
+    depth = 0
+    key = ""  # the latest key of the outermost dictionary
+    start = None  # where the current item begins
+
+    for token in _TOKEN.finditer(kwargs):
+        mark = token[0]
+        is_opening = mark in {"(", "[", "{"}
+        is_closing = mark in {")", "]", "}"}
+
+        if depth == 1 and token[2]:
+            key = token[1]
+        elif depth == 1 and is_opening and key == "'it'":
+            start = token.end()
+        elif depth == 2 and start is not None and (is_closing or mark == ","):
+            spans.append((start, token.start()))
+            start = None if is_closing else token.end()
+        depth += is_opening - is_closing
+
+    return spans if start is None else [*spans, (start, len(kwargs))]
 
 
 def hidden_from_programs(hidden: HiddenArguments | None) -> HiddenArguments | None:

@@ -20,8 +20,6 @@ UNLISTED_TASKS = frozenset({NOTIFY_TASK, UNLOCK_TASK, ACCUMULATE_TASK})
 """The tasks that only pass results on. The user has not called them, so lists and graphs leave them out."""
 MAP_TASKS = frozenset({"celery.map", "celery.starmap"})
 """The tasks that call another task for each of their items. A chunk is a starmap."""
-ITEM_TASKS = MAP_TASKS | {"celery.chunks"}
-"""The tasks whose arguments hold those of another task, which may be secret."""
 INTERNAL_TASKS = UNLISTED_TASKS | MAP_TASKS
 """The tasks on which `SERVED_HEADER` has an effect."""
 SERVED_HEADER = "celeriac_serves"
