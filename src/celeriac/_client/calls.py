@@ -63,7 +63,7 @@ from celeriac._core.model.runs.context import Context, finished_run_id, get_curr
 from celeriac._core.model.runs.shield import shields
 from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.rules.options import override_route
-from celeriac._core.rules.prepare import prepare
+from celeriac._core.rules.prepare import SendDefaults, prepare
 from celeriac._core.runtime.off_loop import call_with_queries
 from celeriac._core.wire.protocol2 import encode_call
 from celeriac._core.wire.serialization.encryption import ENCRYPTED
@@ -119,9 +119,8 @@ def make_call(
         # A map, and a call with `route_name`, take their route from another task.
         if defaults.task in MAP_TASKS:
             options = map_options(app, defaults.task, kwargs, options)
-        elif options and options.get("route_name"):
-            explicit_options = override_route(defaults.for_call(options).own, options)
-            options = routed_as(app, options["route_name"], args, kwargs, explicit_options)
+        elif "route_name" in options:
+            options = _with_named_route(app, defaults, args, kwargs, options)
         routed_options = options
         if not defaults.router.is_static:
             routed_options = defaults.routed(args, kwargs, options, task)
@@ -136,11 +135,10 @@ def make_call(
             now = app._celeriac.times.wall()
 
         call = prepare(defaults, args, kwargs, placed_options, parent, now, new_id)
-        if call.queue == defaults.router.undeclared_default and is_sent:
-            defaults.router.refuse_default(call.exchange)
+        if call.queue == defaults.router.undeclared_default:
+            _refuse_if_sent(defaults, call, is_sent=is_sent)
         if "task_id" in options:
-            # A follow-up that passes a custom `apply_async` shows only by its option ``add_to_parent``.
-            is_step = is_follow_up or (is_in_task and not options.get("add_to_parent", True))
+            is_step = _is_step(options, is_follow_up=is_follow_up, is_in_task=is_in_task)
             call = _with_watched_mark(_with_send_time(call, now, is_step))
         # A built-in task that works for another task gets the priority and the fair lane of that task.
         if call.task in INTERNAL_TASKS:
@@ -166,6 +164,27 @@ def make_call(
             shields.mine.leave()
 
     return _ready_to_publish(resolved, call, message, options, on_published)
+
+
+def _with_named_route(
+    app: AppLike, defaults: SendDefaults, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
+) -> Mapping[str, Any]:
+    """Return the options with the route of the task that ``route_name`` names, if it names one."""
+    if not options["route_name"]:
+        return options
+    explicit_options = override_route(defaults.for_call(options).own, options)
+    return routed_as(app, options["route_name"], args, kwargs, explicit_options)
+
+
+def _refuse_if_sent(defaults: SendDefaults, call: Call, *, is_sent: bool) -> None:
+    """Raise QueueNotFound for a call to an undeclared default queue. One that runs eagerly needs no queue."""
+    if is_sent:
+        defaults.router.refuse_default(call.exchange)
+
+
+def _is_step(options: Mapping[str, Any], *, is_follow_up: bool, is_in_task: bool) -> bool:
+    # A follow-up that passes a custom `apply_async` shows only by its option ``add_to_parent``.
+    return is_follow_up or (is_in_task and not options.get("add_to_parent", True))
 
 
 def _with_send_time(call: Call, now: float, is_step: bool) -> Call:
