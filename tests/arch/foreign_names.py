@@ -103,7 +103,7 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
         Patch("stomp.listener:HeartbeatListener", "send_sleep"),
     ],
     "_features/atomic/transaction.py": [Patch("sqlalchemy.orm:Session", "close")],
-    "app/django.py": [_CONNECTIONS],
+    "app/django.py": [_CONNECTIONS, Patch("django.core.cache", "caches")],
     "_features/durable/open_transactions.py": [Private(_ATOMIC, "_from_testcase")],
     "cli/commands/doctor/loaded_checks.py": [Private(_KOMBU_REGISTRY, "_decoders")],
     "cli/commands/shell.py": [Added("sys", "ps1 ps2")],
