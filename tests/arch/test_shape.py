@@ -123,7 +123,8 @@ def test_every_module_has_a_docstring():
 
 
 def test_the_package_root_has_at_most_12_modules():
-    assert len([module for module in modules() if module.path.parent == PACKAGE]) <= ROOT_MODULES_MAX
+    in_root = {module.name for module in modules() if module.path.parent == PACKAGE}
+    assert len(in_root - {"celeriac._version"}) <= ROOT_MODULES_MAX  # a build writes that one
 
 
 def test_everything_public_has_a_docstring():
