@@ -8,6 +8,8 @@ from celeriac import Celeriac
 
 app = Celeriac("alarm_jobs", task_default_queue_type=os.environ.get("QUEUE_TYPE", "classic"))
 app.conf.worker_prefetch_multiplier = int(os.environ["MULTIPLIER"]) if "MULTIPLIER" in os.environ else None
+if "GRACE_S" in os.environ:
+    app.conf.worker_shutdown_grace_s = float(os.environ["GRACE_S"])
 
 
 def note_run(name, request):

@@ -321,3 +321,19 @@ def test_a_worker_starts_during_an_alarm_although_it_cannot_revive_parked_tasks(
         site.start_worker("-c", "1")
         await_runs(site, ["waiting"])
     await_runs(site, ["parked"])
+
+
+@pytest.mark.parametrize("site", ["redis quorum"], indirect=True)
+def test_a_worker_that_is_stopped_during_an_alarm_ends_in_time_and_loses_nothing(
+    site: Site, rabbit_of_stages: RabbitServer
+) -> None:
+    site.start_worker("-c", "1", "-E", environment={"GRACE_S": "1"})
+    send_backlog(site)
+
+    with rabbit_of_stages.short_of_memory():
+        site.release("gate")
+        await_runs(site, BACKLOG)
+        assert site.worker.stop() == 0
+
+    site.start_worker("-c", "1")
+    await_runs(site, ["after-gate", "after-flaky-3", "after-chained-3"])
