@@ -164,10 +164,10 @@ def test_a_result_that_cannot_be_encoded_fails_its_job_alone(host, mode):
     assert value == good
 
 
-def test_only_functions_in_prefork_inherit_the_variables_of_another_run(host, mode):
+def test_no_run_inherits_the_variables_of_another(host, mode):
     hosting = host(mode)
     found = [value for _ in range(3) for value in hosting.ended(*hosting.jobs(5, "variable"))]
-    assert found == (list(range(15)) if (mode.pool, mode.kind) == ("prefork", "sync") else [0] * 15)
+    assert found == [0] * 15
 
 
 def test_the_failure_of_a_run_elsewhere_is_finalized_without_a_body(host, mode):
