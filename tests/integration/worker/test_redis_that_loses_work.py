@@ -298,6 +298,7 @@ def test_the_advice_for_one_variable_that_names_cache_and_broker_keeps_the_waiti
     refused = start("memory://", CACHE_URL=redis_url, **site)
     assert refused.process.wait(WAIT_S) == MISCONFIGURED
     assert "Keep broker_url (the environment variable CELERY_BROKER_URL) on this database" in refused.output()
+    assert "result_backend (CELERY_RESULT_BACKEND)" in refused.output()
 
     start("memory://", CACHE_URL=f"{redis_url[:-1]}1", CELERY_BROKER_URL=redis_url, **site)
     eventually(waiting.successful, WAIT_S)

@@ -52,7 +52,9 @@ class RedisLossCheck(LossCheck):
         return [
             f"The Redis database {self.server_id}/{self._address.db} is also the Django cache {name!r}, so "
             f"cache.clear() deletes {_WORDS[contents]}. Keep {_SETTINGS[contents]} on this database, and set it "
-            f"explicitly if it follows the cache's URL. Then give CACHES[{name!r}] another database number or server."
+            "explicitly if it follows the cache's URL. Do the same for any other of broker_url, result_backend "
+            f"(CELERY_RESULT_BACKEND) and state_backend that follows it. Then give CACHES[{name!r}] another database "
+            "number or server."
             for name in caches_at(self._address)
         ]
 
