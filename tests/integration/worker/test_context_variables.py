@@ -36,8 +36,54 @@ def test_a_variable_ends_with_its_task_in_a_backlog_of_short_tasks(app: Celeriac
     assert {result.get(timeout=20 * SCALE) for result in results} == {None}
 
 
-def test_a_flask_context_and_a_decimal_precision_from_the_first_task_stay(app: Celeriac) -> None:
-    assert [call(app, "use_lazy_setup") for _ in range(2)] == [["lazy", 50]] * 2
+def test_a_decimal_precision_from_the_first_task_stays(app: Celeriac) -> None:
+    assert [call(app, "use_lazy_setup") for _ in range(2)] == [50, 50]
+
+
+RENEWING_SOURCE = """
+import os
+
+from flask import Flask, g
+
+from celeriac import Celeriac, signals
+
+app = Celeriac("jobs")
+web = Flask("shop")
+pushed = []
+
+
+def push(**_):
+    if not pushed:
+        pushed.append(web.app_context())
+        pushed[0].push()
+
+
+@signals.task_postrun.connect
+def renew(**_):
+    pushed.pop().pop()
+    push()
+
+
+if os.environ["PUSH"] == "import":
+    push()
+else:
+    getattr(signals, os.environ["PUSH"]).connect(push)
+
+
+@app.task
+def bill(tenant):
+    return g.setdefault("tenant", tenant)
+"""
+
+
+@pytest.mark.proof_variants("solo")
+@pytest.mark.parametrize("pool", ["prefork", "solo"])
+@pytest.mark.parametrize("push", ["import", "worker_process_init", "task_prerun"])
+def test_a_flask_context_that_stays_pushed_can_be_renewed_by_a_later_task(tmp_path: Path, push: str, pool: str) -> None:
+    (tmp_path / "jobs.py").write_text(RENEWING_SOURCE)
+    with closing(Site(tmp_path, environment={"PUSH": push})) as site:
+        site.start_worker("-P", pool, "-c", "1")
+        assert [site.send("bill", tenant).get(timeout=20 * SCALE) for tenant in "abc"] == ["a", "b", "c"]
 
 
 def test_progress_from_the_thread_of_a_library_reaches_the_task(app: Celeriac) -> None:

@@ -152,16 +152,13 @@ def swap_variable(value):
 
 @functools.cache
 def set_up_once():
-    import flask
-
-    flask.Flask("lazy").app_context().push()
     decimal.setcontext(decimal.Context(prec=50))
-    return flask.current_app
 
 
 @app.task
 def use_lazy_setup():
-    return set_up_once().name, decimal.getcontext().prec
+    set_up_once()
+    return decimal.getcontext().prec
 
 
 @app.task(bind=True)

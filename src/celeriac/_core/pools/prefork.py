@@ -48,7 +48,7 @@ from celeriac._core.pools.hosts import (
 )
 from celeriac._core.pools.meters import SHORT_S, ProcessMeter
 from celeriac._core.pools.slot_table import SUCCESSES_MAX, SlotTable
-from celeriac._core.pools.variables import isolated
+from celeriac._core.pools.variables import JobContexts
 from celeriac._core.system.channels import RECEIVE_NOW, SIGNAL_CHECK_MS, poller_of
 from celeriac._core.wire.ipc import (
     DoneFrame,
@@ -96,7 +96,8 @@ class PreforkHost:
     def __init__(self, sockets: Sockets, slot_ref: SlotRef, perform: Performer, limits: ChildLimits) -> None:
         self._data, self._control = sockets
         self._slot_table, self._record = slot_ref
-        self._perform = isolated(perform)
+        self._contexts = JobContexts()
+        self._perform = perform
         self._limits = limits
         self._is_limited = limits != ChildLimits()
 
@@ -140,6 +141,7 @@ class PreforkHost:
         listener = threading.Thread(target=self._listen, name="control", daemon=True)
         listener.start()
 
+        self._perform = self._contexts.wrap(self._perform)
         self._meter = ProcessMeter() if measures else None
         self._send(ReadyFrame(self._pid))
 
@@ -237,7 +239,7 @@ class PreforkHost:
         if not jobs:
             return False
 
-        perform = isolated(self.plan_series(task))
+        perform = self._contexts.wrap(self.plan_series(task))
         slot_table = self._slot_table
         record = self._record
         waiting = self._waiting

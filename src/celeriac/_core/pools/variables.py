@@ -3,8 +3,11 @@
 In a native app, each job runs in a copy of the thread's context. It sees what was set at the start of the process, and
 what it sets itself, such as a tenant, does not reach the next job.
 
-Some libraries use a context variable for state that a process sets up once, often during its first task: Flask for a
-context that is pushed and never popped, `decimal` for its precision, and Django for its caches. These are passed on.
+Two kinds of state are set up once for a process, often during its first task:
+
+- `decimal` keeps its precision in a context variable, and Django its caches. These variables are passed on.
+- Flask can pop a context only in the `Context` in which it was pushed. Once one stays pushed between jobs, all jobs
+  therefore run in that `Context`. Otherwise a program that renews it after each task would keep the first task's ``g``.
 """
 
 from __future__ import annotations
@@ -33,18 +36,30 @@ def keep_variables_of(function: Callable[[], object]) -> None:
 keep_variables_of(decimal.getcontext)
 
 
-def isolated(perform: Callable[[JobFrame], _Result]) -> Callable[[JobFrame], _Result]:
-    """Return a function that performs each job in a context of its own. A program for Celery keeps its one context."""
-    if follows_celery():
-        return perform
+class JobContexts:
+    """Chooses the context of each job on one thread."""
 
-    def perform_in_copy(job: JobFrame) -> _Result:
-        context = copy_context()
-        result = context.run(perform, job)
+    def __init__(self) -> None:
+        self._shared: Context | None = None
+        """The context of the job that has left a Flask context pushed, in which all later jobs run."""
 
-        for variable in context:
-            if variable in _kept_variables or variable.name in _FLASK_NAMES:
-                variable.set(context[variable])
-        return result
+    def wrap(self, perform: Callable[[JobFrame], _Result]) -> Callable[[JobFrame], _Result]:
+        """Return a function that performs each job in its context. Call it on that thread, once the process is set up."""
+        has_flask_context = any(variable.name in _FLASK_NAMES for variable in copy_context())
+        if follows_celery() or has_flask_context:
+            return perform
 
-    return perform_in_copy
+        def perform_in_context(job: JobFrame) -> _Result:
+            if self._shared is not None:
+                return self._shared.run(perform, job)
+
+            context = copy_context()
+            result = context.run(perform, job)
+            for variable in context:
+                if variable in _kept_variables:
+                    variable.set(context[variable])
+                elif variable.name in _FLASK_NAMES:
+                    self._shared = context
+            return result
+
+        return perform_in_context
