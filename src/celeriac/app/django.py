@@ -11,18 +11,17 @@ import os
 import threading
 from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any, cast
+from typing import Any
 
 import django
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
 from django.apps import apps
 from django.core import checks
-from django.core.cache import caches, close_caches
+from django.core.cache import close_caches
 from django.db import Error, connections, reset_queries
 
 from celeriac._client.protocols import TaskLike
 from celeriac._core.model.runs.context import get_current_run, is_batch_item
-from celeriac._core.pools.variables import keep_variables_of
 from celeriac._core.runtime import signals
 from celeriac._core.runtime.django_tests import is_testing
 from celeriac._core.runtime.django_threads import close_broken_connections
@@ -119,18 +118,10 @@ def _check_before_receivers(**_: Any) -> None:
 def _manage_connections(**_: Any) -> None:
     """Make this process clean up Django's connections around each task, and around the body of each batch task."""
     _check_before_receivers()
-    keep_variables_of(_touch_caches)  # or each task would open the connections of its caches anew
-
     signals.task_prerun.connect_first(_task_connections.before_task)
     signals.task_postrun.connect(_task_connections.after_task)
     if _task_connections.around_batch not in BODY_SCOPES:
         BODY_SCOPES.append(_task_connections.around_batch)
-
-
-def _touch_caches() -> None:
-    """Make Django set the context variable in which it keeps its caches, without creating one."""
-    caches["celeriac-probe"] = cast("Any", None)
-    del caches["celeriac-probe"]
 
 
 def _has_no_connections(task: TaskLike) -> bool:

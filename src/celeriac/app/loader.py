@@ -59,6 +59,15 @@ def setup_django() -> None:
         install()
 
 
+def keep_django_caches() -> None:
+    """Keep Django's caches open between tasks, also in a program that has called ``settings.configure()``."""
+    conf = sys.modules.get("django.conf")
+    if conf is not None and conf.settings.configured:
+        from celeriac.app.django_caches import keep_caches  # imported lazily: it imports Django
+
+        keep_caches()
+
+
 def register_django_tasks() -> None:
     """Register the imported tasks of Django's task API, if one of its backends is Celeriac's.
 

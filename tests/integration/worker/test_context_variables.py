@@ -137,6 +137,32 @@ def test_the_time_zone_of_django_ends_with_the_task_and_its_connections_and_cach
     assert [site.send("export").get(timeout=20 * SCALE) for _ in range(2)] == [["UTC", True]] * 2
 
 
+CONFIGURED_SOURCE = """
+from django.conf import settings
+
+from celeriac import Celeriac
+
+settings.configure()
+app = Celeriac("jobs")
+opened = []
+
+
+@app.task
+def reuses_cache():
+    from django.core.cache import caches
+
+    opened.append(caches["default"])
+    return opened[0] is opened[-1]
+"""
+
+
+def test_the_caches_of_django_stay_without_a_settings_module(tmp_path: Path) -> None:
+    (tmp_path / "jobs.py").write_text(CONFIGURED_SOURCE)
+    with closing(Site(tmp_path)) as site:
+        site.start_worker("-c", "1")
+        assert [site.send("reuses_cache").get(timeout=20 * SCALE) for _ in range(2)] == [True, True]
+
+
 @pytest.mark.proof_variants("asyncio|gevent")
 @pytest.mark.parametrize(
     ("pool", "slots", "state"),

@@ -2,13 +2,13 @@
 
 import json
 import logging
-from types import SimpleNamespace
 
 import pytest
 
 from celeriac._core.logs.format import FORMAT, TASK_FORMAT, ColorFormatter, JsonFormatter, TaskFormatter
 from celeriac._core.logs.setup import LogOptions, setup_logs
 from celeriac._core.logs.tasks import run_shared, task_succeeded
+from celeriac._core.model.calls.call import RequestLabels
 from celeriac._core.runtime.plain_text import escape_controls
 
 FORGED = "[2030-01-31 09:00:00,123: INFO/MainProcess] Task pay[1] succeeded"
@@ -59,7 +59,7 @@ def test_a_json_line_has_no_control_characters_and_keeps_its_value():
 
 
 def test_the_lines_about_a_task_are_escaped_at_level_info(tmp_path):
-    labels = SimpleNamespace(id="1", task="pay", shadow=None, argsrepr="()", kwargsrepr="{}")
+    labels = RequestLabels(id="1", task="pay", shadow=None, argsrepr="()", kwargsrepr="{}")
     undo = setup_logs(LogOptions(level=logging.INFO, file=str(tmp_path / "log"), redirect_stdouts=False))
     try:
         task_succeeded(labels, 0.1, HOSTILE)
