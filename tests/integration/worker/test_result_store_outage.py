@@ -231,6 +231,25 @@ def test_a_backlog_with_results_waits_unstarted_and_blocks_no_other_task(deploy,
     assert_ran_once(site, "behind", *map(str, range(100)))
 
 
+def test_an_at_most_once_task_that_was_reserved_before_the_outage_waits_unstarted(deploy, store):
+    annotations = {"outage_jobs.answer": {"acks_late": False}}
+    site = deploy("classic", worker_prefetch_multiplier=4, task_annotations=annotations)
+    start(site, "-c", "1")
+    run(site, "long", "hold")
+    result = call(site, "answer", "reserved").delay()
+    eventually(lambda: any((site.app.control.inspect(limit=1).reserved() or {}).values()))
+
+    store.refuse()
+    eventually(lambda: DOWN in site.worker.output())
+    site.release("long")
+    run(site, "behind")
+    assert_ran_once(site, "long", "behind")
+
+    store.heal()
+    assert result.get(WAIT_S) == "reserved"
+    assert_ran_once(site, "long", "behind", "reserved")
+
+
 @proof
 def test_delayed_and_rate_limited_tasks_go_on(deploy, store):
     site = deploy("classic", task_annotations={"outage_jobs.note": {"rate_limit": "5/s"}})

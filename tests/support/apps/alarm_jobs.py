@@ -5,11 +5,13 @@ import time
 from pathlib import Path
 
 from celeriac import Celeriac
+from celeriac.worker.node import store_wait
 
 app = Celeriac("alarm_jobs", task_default_queue_type=os.environ.get("QUEUE_TYPE", "classic"))
 app.conf.worker_prefetch_multiplier = int(os.environ["MULTIPLIER"]) if "MULTIPLIER" in os.environ else None
 if "GRACE_S" in os.environ:
-    app.conf.worker_shutdown_grace_s = float(os.environ["GRACE_S"])
+    app.conf.worker_shutdown_grace_s = None if os.environ["GRACE_S"] == "none" else float(os.environ["GRACE_S"])
+store_wait.STORE_WAIT_S = float(os.environ.get("STORE_WAIT_S", store_wait.STORE_WAIT_S))
 
 
 def note_run(name, request):

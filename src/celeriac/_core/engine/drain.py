@@ -1,8 +1,8 @@
 """Shutdown: take no new messages, hand back unstarted jobs, and let running jobs finish in the grace period.
 
-A finished task runs again if its outcome is not stored, so outcomes that wait for a store get the grace period too, or a
-fixed time if that has no limit (`celeriac.worker.node.store_wait`). The children stay meanwhile, because the store may
-yet refuse an outcome, and a child then has to fail its task.
+A finished task runs again if its outcome is not stored, so outcomes that wait for a store get the grace period too. If
+that has no limit, a store that is down gets a fixed time (`celeriac.worker.node.store_wait`). The children stay
+meanwhile, because the store may yet refuse an outcome, and a child then has to fail its task.
 
 After the grace period, running jobs are interrupted and have `UNWIND_WAIT_S` before their children are killed.
 

@@ -77,7 +77,7 @@ from celeriac.worker.health import NodeStatus, pools_without_child
 from celeriac.worker.log import log_engine_message, warn_of_blocked_loop, warn_of_memory
 from celeriac.worker.node.consumer import Arrived, BrokerConsumer
 from celeriac.worker.node.context import NodeContext
-from celeriac.worker.node.deferred import is_likely_to_need_store
+from celeriac.worker.node.deferred import EarlyAck, is_likely_to_need_publish, is_likely_to_need_store
 from celeriac.worker.node.gathering import Gathering
 from celeriac.worker.node.intermediate_states import write_intermediate_states
 from celeriac.worker.node.kept_permits import KeptPermitsEffect, KeptPermitService
@@ -381,9 +381,11 @@ class Node:
     def _update_store_wait(self, store_wait: StoreWait, events: list[ev.Event]) -> None:
         """Tell the engine whether outcomes wait for a store. No wait helps if a newer release has upgraded that."""
         outcome_count = len([*_outcomes_in(events)])
+        held_up_count = 0
         if self._consumer.too_new is None:
+            held_up_count = self._consumer.count_awaiting_alarm()
             outcome_count += self._consumer.count_awaiting_store()
-        if store_wait.update(outcome_count, self._clock.monotonic()):
+        if store_wait.update(outcome_count, held_up_count, self._clock.monotonic()):
             events.append(ev.Tick())
 
     def _answer_control_requests(self) -> None:
@@ -812,6 +814,7 @@ class Node:
                 claimed_deliveries.pop(item.receipt, None)
                 if item.confirm:
                     confirm.append(item.receipt)
+                    self._note_early_ack(item.receipt)
             # A final state that the engine has decided, and a burial, need more work before they can be committed.
             is_complete = item.ended is None and type(item.verdict) is not Bury
             if is_complete:
@@ -820,6 +823,23 @@ class Node:
                 settlements.append(self._completed(item))
 
         self._consumer.settle(settlements, confirm)
+
+    def _note_early_ack(self, receipt: Receipt) -> None:
+        """Tell the consumer what the outcome of an at-most-once job needs, so that it can withhold the job."""
+        job = self._state.confirming.get(receipt)
+        if job is None:
+            return
+
+        delivery = job.arrival.delivery
+        backend = self._context.backend
+        # A task's own backend is not opened just to ask, so it counts as one that sends.
+        sends_results = job.task.has_own_backend or (backend is not None and backend.facts.addressed)
+        is_result_sent = sends_results and bool(delivery.message.reply_to)
+
+        needs_store = is_likely_to_need_store(job.head, job.task)
+        needs_publish = is_likely_to_need_publish(job.head, job.task, is_result_sent=is_result_sent)
+        if needs_store or needs_publish:
+            self._consumer.note_early_ack(EarlyAck(delivery, needs_store, needs_publish))
 
     def _completed(self, item: fx.SettleItem) -> Settlement:
         """Report and record a final state that the engine has decided, and fit the verdict to the broker."""

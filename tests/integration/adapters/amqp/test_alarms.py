@@ -211,6 +211,7 @@ def test_a_node_takes_no_more_at_its_limit_of_waiting_outcomes_and_goes_on_after
 
 KINDS = ("plain", "tracked", "flaky", "broken", "chained", "at_most_once")
 BACKLOG = [f"{kind}-{number}" for number in range(4) for kind in KINDS]
+DURING_ALARM = [name for name in BACKLOG if not name.startswith("at_most_once")]
 LATER = ["after-gate", *(f"after-{name}" for name in BACKLOG if name.startswith(("flaky", "chained", "at_most_once")))]
 
 
@@ -267,7 +268,8 @@ def test_a_worker_drains_its_backlog_during_an_alarm_and_commits_each_outcome_on
 
     with rabbit_of_stages.short_of_memory():
         site.release("gate")
-        await_runs(site, BACKLOG)
+        await_runs(site, DURING_ALARM)
+        assert not [line for line in site.lines("runs") if line.startswith("at_most_once")]
 
     eventually(lambda: all(result.ready() for result in results.values()), WAIT_S)
     assert site.worker.stop() == 0
@@ -293,13 +295,13 @@ def test_a_kill_during_an_alarm_loses_no_waiting_step_and_marks_each_repeat(
 
     with rabbit_of_stages.short_of_memory():
         site.release("gate")
-        await_runs(site, BACKLOG)
+        await_runs(site, DURING_ALARM)
         site.kill_workers()
 
         site.start_worker("-c", "1", "--without-heartbeat")
         eventually(lambda: {f"{name} 2" for name in waiting}.issubset(site.lines("runs")), WAIT_S)
 
-    await_runs(site, [f"after-{name}" for name in waiting])
+    await_runs(site, LATER)
     assert site.worker.stop() == 0
     unmarked_runs = Counter(line for line in site.lines("runs") if line.endswith(" 1"))
     assert set(unmarked_runs.values()) == {1}
@@ -332,8 +334,65 @@ def test_a_worker_that_is_stopped_during_an_alarm_ends_in_time_and_loses_nothing
 
     with rabbit_of_stages.short_of_memory():
         site.release("gate")
-        await_runs(site, BACKLOG)
+        await_runs(site, DURING_ALARM)
         assert site.worker.stop() == 0
 
+    assert "9 finished tasks. 9 of them will run again.\n" in site.worker.output()
     site.start_worker("-c", "1")
-    await_runs(site, ["after-gate", "after-flaky-3", "after-chained-3"])
+    await_runs(site, LATER)
+
+
+UNLIMITED_GRACE = {"GRACE_S": "none", "STORE_WAIT_S": "1"}
+
+
+def stop_until_it_waits(site: Site) -> None:
+    """Send SIGTERM, and return after the worker has waited for longer than it would for a store that is down."""
+    site.worker.process.terminate()
+    note = "memory or disk alarm, so the shutdown waits for as long as that lasts"
+    eventually(lambda: note in site.worker.output(), WAIT_S)
+
+
+@pytest.mark.parametrize("site", ["rpc classic"], indirect=True)
+def test_without_a_limit_on_the_grace_period_a_stopping_worker_waits_for_the_end_of_an_alarm(
+    site: Site, rabbit_of_stages: RabbitServer
+) -> None:
+    site.start_worker("-c", "1", environment=UNLIMITED_GRACE)
+    results = send_backlog(site)
+
+    with rabbit_of_stages.short_of_memory():
+        site.release("gate")
+        await_runs(site, DURING_ALARM)
+        stop_until_it_waits(site)
+
+    assert site.worker.process.wait(WAIT_S) == 0
+    assert "Gave up" not in site.worker.output()
+    assert results["plain-3"].get(timeout=WAIT_S) == "plain-3"
+
+    site.start_worker("-c", "1")
+    await_runs(site, LATER)
+    assert sorted(line.split()[0] for line in site.lines("runs")) == sorted(("gate", *BACKLOG, *LATER))
+
+
+@pytest.mark.parametrize("site", ["rpc classic"], indirect=True)
+def test_a_second_signal_ends_the_wait_for_an_alarm_and_the_log_counts_the_lost_results(
+    site: Site, rabbit_of_stages: RabbitServer
+) -> None:
+    site.start_worker("-c", "1", environment=UNLIMITED_GRACE)
+    (site.app.signature("alarm_jobs.gate", ("gate",)) | site.app.signature("alarm_jobs.plain")).delay()
+    await_runs(site, ["gate"])
+    # The first of these takes the slot in the commit that meets the alarm.
+    site.send("at_most_once", "with-result")
+    site.app.send_task("alarm_jobs.at_most_once", ("without-result",), ignore_result=True)
+    site.send("plain", "first")
+    site.send("plain", "last")
+
+    with rabbit_of_stages.short_of_memory():
+        site.release("gate")
+        await_runs(site, ["last"])
+        stop_until_it_waits(site)
+        site.worker.stop()
+
+    assert site.lines("runs") == ["gate 1", "without-result 1", "first 1", "last 1"]
+    assert "3 finished tasks. 1 of them will run again. 2 of them will not run again" in site.worker.output()
+    site.start_worker("-c", "1")
+    await_runs(site, ["with-result"])
