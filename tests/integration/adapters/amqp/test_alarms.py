@@ -144,9 +144,13 @@ def test_an_unstarted_task_whose_return_an_alarm_holds_up_does_not_run_here_too(
     broker = open_broker(vhost.url())
     broker.publish([message("returned")])
 
+    def has_arrived() -> bool:
+        broker.consume_connection.poll_events(0.05)  # the message may have been read with the consumer's reply
+        return bool(broker.untaken("q"))
+
     with rabbit_of_stages.short_of_memory():
         broker._push.ensure_consumers(["q"])
-        eventually(lambda: broker.consume_connection.poll_events(0.05) and broker.untaken("q"), WAIT_S)
+        eventually(has_arrived, WAIT_S)
         with NotWaitingForAlarms():
             broker._node.return_all_untaken()
         assert not broker.take(["q"], 1, 0.2)
