@@ -60,7 +60,7 @@ def assert_is_known_outage_and_misconfiguration(error):
 
 
 @pytest.mark.parametrize(
-    "system", [test_s3_conditions.SYSTEM, test_dynamodb.SYSTEM, test_sqs.SYSTEM], ids=["s3", "dynamodb", "sqs"]
+    "system", [test_s3_conditions.ON_MOTO, test_dynamodb.SYSTEM, test_sqs.SYSTEM], ids=["s3", "dynamodb", "sqs"]
 )
 def test_a_store_of_amazon_opens_when_its_credentials_have_come(tmp_path, metadata, system):
     with closing(system.adapter(without_keys(system.fresh(tmp_path)))) as store:
@@ -92,7 +92,7 @@ def test_a_send_to_a_predefined_queue_looks_for_credentials_again(tmp_path, meta
 
 @pytest.mark.never_rerun
 def test_a_task_whose_arguments_are_in_s3_waits_for_credentials(tmp_path, metadata):
-    given = without_keys(test_s3_conditions.SYSTEM.fresh(tmp_path))
+    given = without_keys(test_s3_conditions.ON_MOTO.fresh(tmp_path))
     given |= {"result_backend": tmp_path.as_uri(), "task_blob_store": "s3://", "task_blob_bytes_min": 1000}
     with harness.staged(tmp_path, broker_url=f"sqlite:///{tmp_path}/tasks.db", state_backend=None, **given) as stage:
         metadata.is_up = True

@@ -15,7 +15,7 @@ from celeriac._core.model.stores.unknown_errors import is_unknown
 from support.brokers import opened
 from support.servers import catalog
 
-SYSTEM = replace(test_s3.SYSTEM, server="moto")
+ON_MOTO = replace(test_s3.SYSTEM, server="moto")
 STARTED, SUCCESS, FAILURE = (
     Record("a", state, b'{"status": "%b"}' % state.encode()) for state in ("STARTED", "SUCCESS", "FAILURE")
 )
@@ -55,7 +55,7 @@ def not_implementing(request):
 @contextmanager
 def server_that_is(peculiar, tmp_path):
     """Yield the settings for a server on which `peculiar` may change a request, or answer it."""
-    given = SYSTEM.fresh(tmp_path)
+    given = ON_MOTO.fresh(tmp_path)
     target = catalog.port_of("moto")
     with serving(lambda request: peculiar(request) or forward(request, target)) as port:
         yield given | {"s3_endpoint_url": f"http://127.0.0.1:{port}"}
@@ -69,7 +69,7 @@ def assert_results_work(store):
 
 @pytest.mark.parametrize("peculiar", [only_quoted, only_unquoted])
 def test_values_are_replaced_with_the_form_of_tag_that_the_server_takes(tmp_path, peculiar):
-    with server_that_is(peculiar, tmp_path) as given, opened(SYSTEM.adapter(given)) as store:
+    with server_that_is(peculiar, tmp_path) as given, opened(ON_MOTO.adapter(given)) as store:
         assert_results_work(store)
         assert [store.kv.incr("count", 1, None) for _ in range(2)] == [1, 2]
         assert not store.notices()
@@ -78,7 +78,7 @@ def test_values_are_replaced_with_the_form_of_tag_that_the_server_takes(tmp_path
 
 @pytest.mark.parametrize("peculiar", [ignoring_both, ignoring_if_match, not_implementing])
 def test_without_conditions_results_and_blobs_work_and_atomic_operations_are_refused(tmp_path, peculiar):
-    with server_that_is(peculiar, tmp_path) as given, opened(SYSTEM.adapter(given)) as store:
+    with server_that_is(peculiar, tmp_path) as given, opened(ON_MOTO.adapter(given)) as store:
         assert_results_work(store)
         store.kv.set("blob", b"data", 60)
         assert store.kv.get_many(["blob"]) == [b"data"]
@@ -106,7 +106,7 @@ def test_results_work_although_the_server_cannot_be_tested(tmp_path, refusal):
     def refusing_other_writes(request):
         return refusal if request.method == "PUT" and "celery-task-meta" not in request.path else None
 
-    with server_that_is(refusing_other_writes, tmp_path) as given, opened(SYSTEM.adapter(given)) as store:
+    with server_that_is(refusing_other_writes, tmp_path) as given, opened(ON_MOTO.adapter(given)) as store:
         assert not store.notices()
         assert_results_work(store)
 
@@ -115,7 +115,7 @@ def test_a_condition_that_never_holds_is_an_unknown_error(tmp_path):
     def refusing_one_key(request):
         return error(412, "PreconditionFailed") if request.method == "PUT" and request.path.endswith("-a") else None
 
-    with server_that_is(refusing_one_key, tmp_path) as given, opened(SYSTEM.adapter(given)) as store:
+    with server_that_is(refusing_one_key, tmp_path) as given, opened(ON_MOTO.adapter(given)) as store:
         with pytest.raises(BackendUnavailable) as caught:
             store.write([SUCCESS])
         assert is_unknown(caught.value)
