@@ -123,6 +123,7 @@ class QueueFeed:
         "task_queue",
         "unacked",
         "was_cancelled",
+        "widenings",
     )
 
     def __init__(self, queue: str, ready: deque[UnackedDelivery]) -> None:
@@ -136,6 +137,8 @@ class QueueFeed:
 
         self.is_changing = False
         """Whether a thread is starting or cancelling consumers."""
+        self.widenings = 0
+        """How many consumers have been started since it last had none, including those that were replaced."""
         self.needs_consumer = False
         """Whether the server deletes the queue and its messages when it has no consumer."""
         self.arguments: Mapping[str, Any] = {}
