@@ -27,6 +27,8 @@ from celeriac._client.loops import copy_error
 from celeriac._client.retry_policy import RETRY_CUTOFF_FRACTION, PublishRetries
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import Message
+from celeriac._core.model.runs.context import get_current_run
+from celeriac._core.model.runs.waiting_sends import ALARM_WAIT_S, is_in_worker, send_for_others
 from celeriac._core.model.unconfirmed import SendProgress, unconfirmed_of
 
 _PENDING_MAX = 8192
@@ -54,6 +56,7 @@ class _PendingSend:
         "progress",
         "retries",
         "retry",
+        "run",
         "size_bytes",
         "will_retry",
     )
@@ -69,6 +72,8 @@ class _PendingSend:
         self.retries = retries
         self.future = future
         self.buffer = buffer
+        self.run = get_current_run()
+        """The sender's run, which decides whether the send waits for the end of an alarm."""
         self.error: BaseException | None = None
         """The error for the sender, once no retry is left."""
         self.will_retry = False
@@ -192,6 +197,8 @@ class AsyncProducer:
         self._arriving: queue.SimpleQueue[list[_PendingSend]] = queue.SimpleQueue()
         self._retrying: list[_PendingSend] = []
         """The sends that wait for a retry. Used only by the publishing thread."""
+        self._publishing: Sequence[_PendingSend] = ()
+        """The sends of the current attempt. Used only by the publishing thread."""
 
     async def send(self, messages: Sequence[Message], retries: PublishRetries) -> None:
         """Wait until the broker has accepted all messages, without blocking the event loop.
@@ -231,6 +238,7 @@ class AsyncProducer:
             thread.join(_CLOSE_S)
 
     def _run(self) -> None:
+        send_for_others(self._is_any_task_waiting)
         while True:
             sends, may_exit = self._next()
             if sends:
@@ -319,12 +327,23 @@ class AsyncProducer:
             if stored:
                 self._on_sent(stored)
 
+    def _is_any_task_waiting(self) -> bool:
+        # A send may already have waited behind another one.
+        overdue_at = time.monotonic() - ALARM_WAIT_S
+        return any(
+            pending.began_at > overdue_at and not pending.future.cancelled() and is_in_worker(pending.run)
+            for pending in self._publishing
+        )
+
     def _try_publish(self, sends: Sequence[_PendingSend]) -> BaseException | None:
         messages = [message for pending in sends for message in pending.messages]
+        self._publishing = sends
         try:
             self._publish_once(messages)
         except BaseException as exc:  # noqa: BLE001 - raised where it is waited for
             self._drop_confirmed(sends, set(unconfirmed_of(exc, len(messages))))
             return exc
+        finally:
+            self._publishing = ()
         self._on_sent(messages)
         return None

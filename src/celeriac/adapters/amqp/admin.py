@@ -86,7 +86,7 @@ class BrokerComponents(Protocol):
         """Return the revocations that are kept without a state store."""
         ...
 
-    def copy_revocations(self, ids: Sequence[str], keep_s: float, revoked_at: float) -> None:
+    def copy_revocations(self, ids: Sequence[str], keep_s: float, revoked_at: float, *, is_stored: bool) -> None:
         """Keep revocations where workers find them during an outage of the state store, if they go on then."""
         ...
 
@@ -352,10 +352,12 @@ class AmqpAdmin(BrokerAdmin):
 
         # The state store comes first, because an alarm of the server must not keep the revocation from it.
         revoked_at = time.time()
+        is_stored = False
         try:
             state.cancel(ids, keep_s)
+            is_stored = True
         finally:
-            self._broker.copy_revocations(ids, keep_s, revoked_at)
+            self._broker.copy_revocations(ids, keep_s, revoked_at, is_stored=is_stored)
 
         # For an empty list of task queues, the result has only the parked queue.
         for dead_queue_name in self._dead_letter_queues([]):

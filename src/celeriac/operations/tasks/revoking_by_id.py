@@ -150,19 +150,20 @@ class Revocation(Struct, frozen=True):
         if self.signal is not None:
             options["signal"] = str(self.signal)
 
-        try:
-            is_stored = _cancel(broker, ids)
-        except BrokerUnavailable:
-            do_workers_go_on = broker.optional_state() is not None or broker.revocation_log() is not None
-            if do_workers_go_on:
-                self._broadcast_revocation(broker, ids, {**options, "stored": None})
-            raise
+        with broker.revoking():
+            try:
+                is_stored = _cancel(broker, ids)
+            except BrokerUnavailable:
+                do_workers_go_on = broker.optional_state() is not None or broker.revocation_log() is not None
+                if do_workers_go_on:
+                    self._broadcast_revocation(broker, ids, {**options, "stored": None})
+                raise
 
-        # The request tells the workers whether the revocation is stored already. If this process has no key for a
-        # journal, it says no, so that the workers write the revocation to that journal. It also says no for a
-        # revocation log, because a worker may have a state store although this process has none.
-        options["stored"] = (broker.facts.cancels and not journals.sealed) if is_stored else None
-        self._broadcast_revocation(broker, ids, options)
+            # The request tells the workers whether the revocation is stored already. If this process has no key for a
+            # journal, it says no, so that the workers write the revocation to that journal. It also says no for a
+            # revocation log, because a worker may have a state store although this process has none.
+            options["stored"] = (broker.facts.cancels and not journals.sealed) if is_stored else None
+            self._broadcast_revocation(broker, ids, options)
 
         # This wakes the durable tasks that run as a part of a revoked call, such as the members of a chord. It comes
         # after the cancellations are stored, so that such a task finds that its whole workflow is revoked.
