@@ -67,7 +67,10 @@ class QueuedStatement:
         adapter = pipeline.adapter
         self._pipeline = pipeline
         self.text = text
-        self.data = adapter.dump_sequence(values, [PyFormat.AUTO] * len(values))
+        # psycopg would write a list as text, which costs more than running the statement. In binary, a list has the
+        # type of its items, so its parameter needs a cast. One without an item stays text, which has no type.
+        formats = [PyFormat.BINARY if type(value) is list else PyFormat.AUTO for value in values]
+        self.data = adapter.dump_sequence(values, formats)
         self.types = adapter.types
         self.formats = adapter.formats
         self.is_optional = False

@@ -245,8 +245,8 @@ def submit(conn: sa.Connection, statement: Any, values: Mapping[str, Any]) -> St
     then.
 
     The statement must be a long-lived object, because it is compiled once for each object. On PostgreSQL it must have
-    no expanding parameters. It must find its rows through an index whatever its values are. An INSERT must read no
-    table, because it is planned without `_PLAN_FOR_ANY_SIZE`.
+    no expanding parameters, and a cast for each list. It must find its rows through an index whatever its values are.
+    An INSERT must read no table, because it is planned without `_PLAN_FOR_ANY_SIZE`.
     """
     attempt = _attempt_on(conn)
     return conn.execute(statement, values) if attempt is None else attempt.submit(statement, values)
@@ -343,7 +343,13 @@ class BulkInsert:
         elif len(rows) == 1:  # arrays would cost more than the row
             submit(conn, self._one, {f"{name}_": rows[0][name] for name in self._columns} | parameters)
         else:
-            submit(conn, self._many, {f"{name}_": [row[name] for row in rows] for name in self._columns} | parameters)
+            submit(conn, self._many, {f"{name}_": _array_of(name, rows) for name in self._columns} | parameters)
+
+
+def _array_of(name: str, rows: Sequence[Mapping[str, Any]]) -> list[Any] | None:
+    """Return the values of a column, or None if all are NULL: ``unnest`` fills a missing array with NULLs."""
+    values = [row[name] for row in rows]
+    return None if values.count(None) == len(values) else values
 
 
 def _column_parameter(column: sa.Column[Any]) -> sa.BindParameter[Any]:

@@ -132,6 +132,22 @@ def test_a_database_in_sql_ascii_stores_any_text(postgres_server, opened):
     assert sql(f"{server}/{name}_ascii?client_encoding=utf8", "SELECT task_id FROM celery_taskmeta") == [("é€",)]
 
 
+@pytest.mark.parametrize("way", ["direct", pytest.param("pgbouncer", marks=pytest.mark.proof)])
+def test_a_list_keeps_its_values_wherever_its_nulls_are(request, postgres_server, opened, way):
+    server = request.getfixturevalue("pgbouncer_server") if way == "pgbouncer" else postgres_server
+    url = server.new_database()
+    broker = opened(url)
+    odd_names = ["NULL", 'a "b", {c}\\', " é€ "]
+    for lot, lanes in enumerate([["", "", ""], ["", "NULL", "b"], ["a", "", ""], ["a", "b", "c"]]):
+        pairs = zip(odd_names, lanes, strict=True)
+        sent = [replace(message(f"{name}{lot}"), lane=lane, body=bytes(range(256))) for name, lane in pairs]
+        broker.publish(sent)
+        taken = broker.take(["q"], 9, 0)
+        assert {each.message.id: each.message for each in taken} == {each.id: each for each in sent}
+        assert not broker.settle([finished(each) for each in taken]).stale
+    assert sql(url, "SELECT count(*) FROM celery_taskmeta WHERE traceback IS NULL") == [(12,)]
+
+
 def test_greenlets_take_turns_at_the_connections(postgres_server):
     """A greenlet that returns a connection asks for the next one before any other can run."""
     pytest.importorskip("gevent", reason="needs gevent")
