@@ -58,7 +58,7 @@ from celeriac._core.model.ports import (
 )
 from celeriac._core.model.ports.adapter import Shortage
 from celeriac._core.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanPage
-from celeriac._core.model.ports.lanes import Lane, LaneCount, LaneCounts
+from celeriac._core.model.ports.lanes import Lane, LaneCount, LaneCounts, LaneWeights
 from celeriac._core.model.ports.markers import ForeignState
 from celeriac._core.model.ports.transfer import (
     BackendTransfer,
@@ -118,6 +118,7 @@ __all__ = [
     "Lane",
     "LaneCount",
     "LaneCounts",
+    "LaneWeights",
     "Lanes",
     "Markers",
     "Message",

@@ -8,7 +8,7 @@ import pydantic
 import pytest
 
 from celeriac import Celeriac, Limit, Task
-from celeriac._core.limits.lanes import LANE_HEADER
+from celeriac._core.limits.lanes import LANE_HEADER, SUBLANE_HEADER
 from celeriac._core.model.calls.options import OPTIONS, TASK_OPTIONS
 from celeriac._core.model.runs.context import get_worker_run
 from celeriac.app.review import review_app
@@ -54,6 +54,7 @@ VALUES = {
     "soft_time_limit": 5,
     "stats_by": "tenant",
     "store_errors_even_if_ignored": True,
+    "then_by": "upload",
     "time_limit": 5,
     "track_started": True,
     "trail": False,
@@ -73,7 +74,7 @@ NOT_DERIVED = {
 }
 
 
-def body(self, tenant=None):
+def body(self, tenant=None, upload=None):
     pass
 
 
@@ -95,7 +96,11 @@ def declare(place, options, function=body):
 def derived_from(task):
     internals = task._celeriac
     resolved = internals.resolved()
-    policy = repr(resolved.policy).partition("read_secret")[0], resolved.policy.stats_by
+    policy = (
+        repr(resolved.policy).partition("read_secret")[0],
+        resolved.policy.stats_by,
+        getattr(resolved.policy.lane, "then_by", ()),
+    )
     errors = internals.retried_errors, internals._dont_autoretry_for
     return policy, errors, resolved.send.options, resolved.trail, internals.checks_arguments
 
@@ -135,13 +140,13 @@ def test_every_way_of_calling_gives_the_message_that_delay_gives(name):
     """The worker applies the other options to whatever has a message of its own."""
     requests = {}
 
-    def record(self, tenant, _unused=None):
+    def record(self, tenant, upload=None):
         # An item of a map is called as a function, and the message is then that of the map.
         fields = get_worker_run().context.fields
         lane = fields.headers.get(LANE_HEADER, "").rpartition(":")[0]  # without the digest of the value
         route = fields.queue, fields.priority, lane, fields.properties.get("delivery_mode")
         times = fields.time_limit_s, fields.soft_time_limit_s, fields.expires is None
-        requests[tenant] = route, times, fields.content_type, fields.compression
+        requests[tenant] = route, times, fields.content_type, fields.compression, fields.headers.get(SUBLANE_HEADER)
 
     task = declare("decorator", {key: VALUES[key] for key in (name, OPTIONS[name].needs) if key}, record)
     task.app.conf.accept_content = ["json", "pickle"]
