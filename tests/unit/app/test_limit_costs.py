@@ -14,7 +14,7 @@ from itertools import cycle, pairwise
 import pytest
 
 from celeriac import Celeriac, Limit, durable
-from celeriac._client.named_limits import LimitedCall
+from celeriac._client.limited_calls import LimitedCall
 from celeriac._core.model.runs.context import under_limits
 from celeriac.exceptions import CeleriacError, NoEffectWarning
 from celeriac.testing import Sandbox
@@ -243,7 +243,7 @@ def test_revoked_steps_give_up_their_positions(service, revoked, kind):
 @pytest.mark.parametrize("limit", [BUDGET, REQUESTS], ids=["cost", "starts"])
 @pytest.mark.parametrize("waiters_max", [4, 256])
 def test_the_fair_keys_of_steps_take_turns(app, service, monkeypatch, limit, waiters_max):
-    monkeypatch.setattr("celeriac._features.durable.step_tokens._WAITERS_MAX", waiters_max)
+    monkeypatch.setattr("celeriac._core.limits.step_tokens._WAITERS_MAX", waiters_max)
 
     @app.task(durable=True, fair_by="tenant")
     def agent(tenant):
@@ -286,7 +286,7 @@ def test_a_step_notices_the_reset_of_an_endless_wait(app, service):
 
 
 def test_steps_that_find_the_queue_of_a_limit_full_still_start(service, monkeypatch):
-    monkeypatch.setattr("celeriac._features.durable.step_tokens._WAITERS_MAX", 2)
+    monkeypatch.setattr("celeriac._core.limits.step_tokens._WAITERS_MAX", 2)
     for _ in range(8):
         service.send("step", 2000)
     assert len(service.run()) == 8
