@@ -11,8 +11,8 @@ from support.processes import run_python
 pytestmark = pytest.mark.slow
 
 ADDITIONS = {
-    "task": """aapply_async adelay apply_async_on_commit call_runs_coroutine delay_on_commit keep_failures memory_limit
-        progress""",
+    "task": """aapply_async adelay adelay_many apply_async_on_commit call_runs_coroutine delay_many delay_on_commit
+        keep_failures memory_limit progress""",
     "app": """asend_task batch batch_task history integration monitor_warnings operations queue_selection revoke
         schedules subtask""",
 }

@@ -37,6 +37,8 @@ assert_type(nothing.delay(), AsyncResult[None])
 assert_type(add.AsyncResult("id"), AsyncResult[int])
 assert_type(app.send_task("any"), AsyncResult[Any])
 assert_type(app.AsyncResult("id"), AsyncResult[Any])
+assert_type(add.delay_many([(1,), (1, 2)]), list[AsyncResult[int]])
+assert_type(add.delay_many(kwargs=[{"x": 1}]), list[AsyncResult[int]])
 with app.batch():
     add.delay(1)
 
@@ -47,6 +49,8 @@ add.delay()  # E: [call-arg]
 add.delay(1, 2, 3)  # E: [call-arg]
 add.delay(1, z=2)  # E: [call-arg]
 add.delay(1, y=None)  # E: [arg-type]
+add.delay_many([1, 2])  # E: [list-item]
+add.delay_many([{"x": 1}])  # E: [list-item]
 add("x")  # E: [arg-type]
 add()  # E: [call-arg]
 named.delay(1)  # E: [arg-type]

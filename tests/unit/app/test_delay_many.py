@@ -1,0 +1,279 @@
+"""`delay_many` and `adelay_many` do what a `delay` for each call does inside a batch."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from types import MappingProxyType
+from typing import NamedTuple
+
+import pytest
+from msgspec.structs import asdict
+
+from celeriac import Task, signals
+from celeriac.exceptions import EncodeError
+from celeriac.result import AsyncResult
+from celeriac.testing import Sandbox
+
+ARGS = [("ann", 1), ("bob", {"lines": [1, 2]}), ("ann", 1), ("cy",)]
+KWARGS = [{}, {"note": "rush"}, {}, {"order": [3]}]
+
+
+def in_a_batch(task, args, kwargs):
+    with task.app.batch():
+        return [task.delay(*one, **named) for one, named in zip(args, kwargs, strict=True)]
+
+
+def blocking(task, *args, **kwargs):
+    return task.delay_many(*args, **kwargs)
+
+
+def awaited(task, *args, **kwargs):
+    return asyncio.run(task.adelay_many(*args, **kwargs))
+
+
+both_forms = pytest.mark.parametrize("send", [blocking, awaited])
+
+
+def ship(tenant, order, note=""):
+    return [tenant, order, note]
+
+
+class Row(NamedTuple):
+    tenant: str
+    order: int
+
+
+class OwnDelay(Task):
+    def delay(self, *args, **kwargs):
+        return self.apply_async(args, kwargs, priority=3)
+
+
+class OwnApplyAsync(Task):
+    def apply_async(self, args=None, kwargs=None, **options):
+        return super().apply_async(args, kwargs, headers={"from": "override"}, **options)
+
+
+class OwnShadow(Task):
+    def shadow_name(self, args, kwargs, options):
+        return f"ship-{args[0]}"
+
+
+class Receipt(AsyncResult):
+    pass
+
+
+class OwnResult(Task):
+    def AsyncResult(self, task_id, **kwargs):  # noqa: N802 - Celery's name
+        return Receipt(task_id, app=self.app)
+
+
+def by_tenant(name, args, kwargs, options, task=None):
+    return {"priority": len(args[0])}
+
+
+FEATURES = {
+    "plain": ({}, {}),
+    "ignored": ({"ignore_result": True}, {}),
+    "fair": ({"fair_by": "tenant"}, {}),
+    "ordered": ({"ordered_by": "tenant"}, {}),
+    "limit": ({"limit_by": "tenant", "max_concurrency": 1}, {}),
+    "unique": ({"unique_for": 60}, {}),
+    "debounce": ({"debounce": 5}, {}),
+    "durable": ({"durable": True}, {}),
+    "priority": ({"priority": 7}, {}),
+    "expires": ({"expires": 60}, {}),
+    "time limit": ({"time_limit": 9}, {}),
+    "compression": ({"compression": "zlib"}, {}),
+    "pickle": ({"serializer": "pickle"}, {}),
+    "unchecked": ({"typing": False}, {}),
+    "delay": ({"base": OwnDelay}, {}),
+    "apply_async": ({"base": OwnApplyAsync}, {}),
+    "shadow": ({"base": OwnShadow}, {}),
+    "result class": ({"base": OwnResult}, {}),
+    "route": ({}, {"task_routes": {"ship": {"priority": 2}}}),
+    "router": ({}, {"task_routes": [by_tenant]}),
+    "hidden": ({}, {"task_hidden_arguments": ["tenant"]}),
+    "protocol 1": ({}, {"task_protocol": 1}),
+}
+
+
+def described(results, messages):
+    """Return all that a sender has made, without the ids and times, which differ between two sends."""
+    by_id = {message.id: message for message in messages}
+    rows = []
+    for result in results:
+        message = by_id[result.id]
+        fields = asdict(message) | {"id": None, "eta_at": message.eta_at is None}
+        fields["body"] = message.body.replace(result.id.encode(), b"")
+        fields["headers"] = json.loads(message.headers.replace(result.id.encode(), b"") or b"{}")
+        fields["headers"]["expires"] = bool(fields["headers"].get("expires"))
+        fields["properties"] = sorted(json.loads(message.properties or b"{}"))
+        rows.append((fields, type(result), result.name, result.ignored, result.destination[0]))
+    return rows
+
+
+@both_forms
+@pytest.mark.parametrize("feature", FEATURES)
+def test_the_messages_and_results_are_those_of_delay_in_a_batch(app, send, feature):
+    options, settings = FEATURES[feature]
+    app.conf.update(settings)
+    task = app.task(ship, name="ship", **options)
+    published = []
+    app._celeriac.producer.broker()
+    app._celeriac.producer.on_sent = published.append
+
+    expected = in_a_batch(task, ARGS, KWARGS)
+    results = send(task, ARGS, KWARGS)
+
+    assert len(published) == 2
+    assert [message.id for message in published[1]] == [result.id for result in results]
+    assert described(results, published[1]) == described(expected, published[0])
+
+
+@both_forms
+def test_a_task_gets_positional_arguments_keywords_or_both(app, drain, send):
+    task = app.task(ship)
+
+    results = send(task, iter([("ann", 1), Row("bob", 2)]))
+    results += send(task, kwargs=[{"tenant": "cy", "order": 3}, MappingProxyType({"tenant": "di", "order": 4})])
+    results += send(task, [("ed",)], [{"order": 5, "note": "rush"}])
+    drain(app)
+
+    assert [result.get(timeout=1) for result in results] == [
+        ["ann", 1, ""],
+        ["bob", 2, ""],
+        ["cy", 3, ""],
+        ["di", 4, ""],
+        ["ed", 5, "rush"],
+    ]
+    assert send(task, []) == []
+
+
+def test_each_call_is_encoded_before_the_next_is_read(app, drain):
+    def changing():
+        order = {}
+        for order["id"] in range(3):
+            yield ("ann", order)
+
+    results = app.task(ship).delay_many(changing())
+    drain(app)
+
+    assert [result.get(timeout=1)[1] for result in results] == [{"id": 0}, {"id": 1}, {"id": 2}]
+
+
+@both_forms
+@pytest.mark.parametrize(
+    ("given", "error", "text"),
+    [
+        ({}, TypeError, "needs args"),
+        ({"args": ["ab"]}, TypeError, r"args\[0\] must be a tuple, not str; .*\[\(item,\) for item in items\]"),
+        ({"args": [("ann", 1), {"tenant": "bob", "order": 2}]}, TypeError, r"args\[1\] .* kwargs=items"),
+        ({"args": [["ann", 1]]}, TypeError, r"map\(tuple, items\)"),
+        ({"args": [None]}, TypeError, "not NoneType"),
+        ({"args": "ab"}, TypeError, "args must be an iterable with a tuple for each call, not str"),
+        ({"args": 7}, TypeError, "args must be an iterable"),
+        ({"kwargs": {"tenant": "ann"}}, TypeError, "kwargs must be an iterable with a dict for each call, not dict"),
+        ({"kwargs": [("ann", 1)]}, TypeError, r"kwargs\[0\] must be a mapping, not tuple"),
+        ({"kwargs": [{1: 2}]}, TypeError, r"keys of kwargs\[0\] must be strings"),
+        ({"args": [("ann", 1)], "kwargs": [{}, {}]}, ValueError, "args has 1 items and kwargs has more"),
+        ({"args": [("ann", 1), ("bob", 2)], "kwargs": [{}]}, ValueError, "kwargs has 1 items and args has more"),
+        ({"args": [("ann", 1), ("bob",)]}, TypeError, "missing a required argument: 'order'"),
+        ({"args": [("ann", 1)], "kwargs": [{"countdown": 3}]}, TypeError, "options of the call are for apply_async"),
+        ({"args": [("ann", 1), ("bob", object())]}, EncodeError, r"args\[1\]"),
+        ({"args": [("ann", 1), ("bob", "x" * 2000)]}, EncodeError, "task_send_bytes_max"),
+    ],
+)
+def test_a_mistake_in_any_call_sends_nothing(app, peek, send, given, error, text):
+    app.conf.task_send_bytes_max = 1000
+
+    with pytest.raises(error, match=text):
+        send(app.task(ship), **given)
+
+    assert peek(app) == []
+
+
+def test_the_calls_join_an_outer_batch_which_keeps_those_before_a_caught_error(app, peek):
+    task = app.task(ship)
+
+    with app.batch():
+        first = task.delay("ann", 0)
+        task.delay_many([("ann", 1)])
+        with pytest.raises(TypeError):
+            task.delay_many([("ann", 2), ("ann",), ("ann", 3)])
+        assert peek(app) == []
+
+    assert peek(app)[0].id == first.id
+    assert [json.loads(message.body)[0][1] for message in peek(app)] == [0, 1, 2]
+
+
+@both_forms
+def test_the_publish_signals_are_sent_for_each_call(app, peek, send):
+    task = app.task(ship)
+    send(task, [("ann", 0)])  # a receiver counts also after the task's options were resolved
+    seen = []
+
+    def before(headers, **_):
+        headers["trace"] = "7"
+        seen.append(("before", len(peek(app))))
+
+    def after(**_):
+        seen.append(("after", len(peek(app))))
+
+    signals.before_task_publish.connect(before)
+    signals.after_task_publish.connect(after)
+    try:
+        send(task, [("ann", 1), ("bob", 2)])
+    finally:
+        signals.before_task_publish.disconnect(before)
+        signals.after_task_publish.disconnect(after)
+
+    assert seen == [("before", 1), ("before", 1), ("after", 3), ("after", 3)]
+    assert [json.loads(message.headers).get("trace") for message in peek(app)] == [None, "7", "7"]
+
+
+@both_forms
+def test_in_eager_mode_the_calls_run_at_once(app, peek, send):
+    app.conf.task_always_eager = True
+
+    results = send(app.task(ship), [("ann", 1), ("bob", 2)])
+
+    assert [result.get() for result in results] == [["ann", 1, ""], ["bob", 2, ""]]
+    assert peek(app) == []
+
+
+@pytest.mark.parametrize("is_coroutine", [False, True])
+def test_the_calls_that_a_task_sends_are_its_children(app, is_coroutine):
+    @app.task(bind=True)
+    def child(self, number):
+        return [number, self.request.parent_id]
+
+    def fan_out():
+        return len(child.delay_many([(1,), (2,)]))
+
+    async def afan_out():
+        return len(await child.adelay_many([(1,), (2,)]))
+
+    parent = app.task(afan_out if is_coroutine else fan_out)
+    with Sandbox(app) as sandbox:
+        result = parent.delay()
+
+        assert result.get(timeout=5) == 2
+        assert [one.get(timeout=5) for one in result.children] == [[1, result.id], [2, result.id]]
+        sandbox.assert_sent(child, args=(2,))
+
+
+def test_a_patch_of_the_base_class_sees_each_call(app, monkeypatch):
+    task = app.task(ship)
+    task.delay_many([("ann", 0)])
+    seen = []
+    original = Task.apply_async
+
+    def traced(self, args, kwargs):
+        seen.append(args)
+        return original(self, args, kwargs)
+
+    monkeypatch.setattr(Task, "apply_async", traced)
+    task.delay_many([("ann", 1), ("bob", 2)])
+
+    assert seen == [("ann", 1), ("bob", 2)]
