@@ -32,7 +32,7 @@ _FLUSHED_KEYS = (
     "durable(?:-of|-call)?:",  # journals with their steps and events, and the outcomes of called tasks
     "beat(?:-shared)?:.*:(?:entries:|runs:|origins:|id-seed)",  # periodic tasks, without the locks of their schedulers
     "(?:amqp|broker):.*:(?:cancelled|paused):",  # revocations and pauses of a broker that cannot keep them itself
-    "paused-tasks",
+    "paused-tasks|limit:weights",
     "celeriac-blob-",  # the body of a message, which may be in another file than the message
     "id-seed|digest-secret:",  # stored ids and keys derive from these
 )

@@ -60,12 +60,12 @@ class LaneSelection:
         self._knows_all_names = True
         """False if the names of some selected lanes also depend on the values of other parameters."""
         self.key = key
-        fair_lanes = [name for name in self._names if name.startswith(FAIR)]
+        self.fair_lanes = [name for name in self._names if name.startswith(FAIR)]
         for task in connections.app._celeriac.load_tasks().values():
-            self._add_lanes_of_limits(task._celeriac.policy, key, fair_lanes)
+            self._add_lanes_of_limits(task._celeriac.policy, key, self.fair_lanes)
         self._kinds = {_kind_of(name) for name in self._names}
         """The selected names without their digests. Another lane of such a kind has another value of the same key."""
-        self._endings = tuple(lane_within("", name) for name in fair_lanes)
+        self._endings = tuple(lane_within("", name) for name in self.fair_lanes)
         """How the name of a limit's lane ends if it holds the tasks of one of the selected fair lanes."""
 
     def _add_lanes_of_limits(self, policy: TaskPolicy, key: Mapping[str, str], fair_lanes: Iterable[str]) -> None:
