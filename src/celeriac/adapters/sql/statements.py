@@ -252,15 +252,6 @@ def submit(conn: sa.Connection, statement: Any, values: Mapping[str, Any]) -> St
     return conn.execute(statement, values) if attempt is None else attempt.submit(statement, values)
 
 
-def submit_each(conn: sa.Connection, statement: Any, rows: Sequence[Mapping[str, Any]]) -> None:
-    """Submit a statement of a transaction once for each of `rows`."""
-    if is_pipelined(conn):
-        for values in rows:
-            submit(conn, statement, values)
-    else:
-        conn.execute(statement, rows)
-
-
 def is_pipelined(conn: sa.Connection) -> bool:
     """Return whether submitted statements share a round trip."""
     attempt = _attempt_on(conn)
