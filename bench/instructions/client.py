@@ -42,6 +42,7 @@ _CALLS: dict[str, Callable[[int], Any]] = {
     "stored": lambda order: tasks.bound_price.apply_async((order,), {"currency": "EUR"}, **_CONFIRMED),
     "traced": lambda order: tasks.empty.apply_async(headers=_trace(order), **_CONFIRMED),
     "mixed": _send_mixed,
+    "coroutines": lambda _: tasks.yielding.apply_async(**_CONFIRMED),
     "usual": lambda order: tasks.price.apply_async((order,), {"currency": "EUR"}, headers=_trace(order), **_CONFIRMED),
 }
 

@@ -12,6 +12,7 @@ from bench.instructions.system import CountedSystem
 ROWS_BY_WORKER = {
     "-P solo": ("trip", "send", "run", "stored", "traced", "mixed", "chain", "chord"),
     "-P prefork": ("prefork",),
+    "-P asyncio -c 100": ("coroutines",),
     "-P prefork -l info -E": ("usual",),
 }
 """The options of each worker, with the rows that are measured on it."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,12 @@ backlog = Backlog()
 
 @app.task(name="empty", ignore_result=True)
 def empty() -> None:
+    backlog.runs += 1
+
+
+@app.task(name="yielding", ignore_result=True)
+async def yielding() -> None:
+    await asyncio.sleep(0)
     backlog.runs += 1
 
 

@@ -23,7 +23,7 @@ from celeriac._core.model.message import Ack, Delivery, Receipt
 from celeriac._core.model.runs.context import Context, RunEnvironment, get_current_run
 from celeriac._core.model.runs.run import JobResult, ResultPolicy
 from celeriac._core.wire.ipc import JobFrame
-from celeriac._core.wire.protocol2 import NO_LINKS, decode_head, decode_lazily, encode_call
+from celeriac._core.wire.protocol2 import NO_LINKS, LazyRequest, decode_head, decode_lazily, encode_call
 from celeriac.signals import task_prerun
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot
@@ -87,6 +87,7 @@ SETUPS = st.fixed_dictionaries(
         ),
         "results": st.dictionaries(st.sampled_from(["extended", "track_started", "is_disabled"]), st.booleans()),
         "in_series": st.booleans(),
+        "on_loop": st.booleans(),
         "has_hooks": st.booleans(),
         "wants_summary": st.booleans(),
         "level": st.sampled_from([logging.INFO, logging.WARNING]),
@@ -106,6 +107,10 @@ def job_of(message):
     return JobFrame(1, 1, message, 1, 0, is_plain, head.ignore_result)
 
 
+async def perform_on_loop(slot, job):
+    return await slot.perform_async(job)
+
+
 def observe(
     job,
     *,
@@ -116,6 +121,7 @@ def observe(
     wants_summary=True,
     level=logging.INFO,
     in_series=False,
+    on_loop=False,
 ):
     seen = []
 
@@ -137,7 +143,7 @@ def observe(
         job = replace(job, wants_summary=wants_summary)
         slot.perform(job)
         perform = slot.plan_series("sample") if in_series and job.is_plain else slot.perform
-        result = perform(job)
+        result = asyncio.run(perform_on_loop(slot, job)) if on_loop else perform(job)
     finally:
         logger.removeHandler(handler)
         logger.setLevel(old_level)
@@ -182,9 +188,19 @@ def test_an_unwatched_job_of_a_series_ends_like_any_other(body, ignore_result):
         (message_of(args=("secret",)), {"options": {"hidden": ALL_HIDDEN}}),
     ],
 )
-def test_an_unusual_message_is_judged_like_any_other(message, setup):
+@pytest.mark.parametrize("on_loop", [False, True])
+def test_an_unusual_message_is_judged_like_any_other(message, setup, on_loop):
     job = job_of(message)
-    assert observe(job, **setup) == observe(replace(job, is_plain=False), **setup)
+    assert observe(job, on_loop=on_loop, **setup) == observe(replace(job, is_plain=False), on_loop=on_loop, **setup)
+
+
+@pytest.mark.parametrize("on_loop", [False, True])
+def test_the_headers_of_a_plain_job_are_not_decoded_unless_it_reads_them(on_loop):
+    def has_decoded_headers():
+        return not isinstance(get_current_run().context._source.request, LazyRequest)
+
+    result, *_ = observe(job_of(message_of()), body=has_decoded_headers, has_hooks=False, on_loop=on_loop)
+    assert json.loads(result.records[0].payload)["result"] is False
 
 
 def test_a_signal_that_is_connected_during_a_series_is_sent_for_the_next_job():
