@@ -9,6 +9,7 @@ neither, `get_current_app` creates a fallback app and makes it the default.
 
 from __future__ import annotations
 
+import importlib
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -40,6 +41,7 @@ def get_current_app() -> Celeriac:
     global _default_app
     app = _context_app.get() or _default_app
     if app is None:
+        importlib.import_module("celeriac.app")  # it sets the factory; a program may have imported only a result
         assert _default_app_factory is not None
         app = _default_app = _default_app_factory()
         _note_apps()  # only now is it marked as the fallback

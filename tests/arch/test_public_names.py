@@ -40,6 +40,9 @@ def public_modules() -> dict[str, Path]:
 
 def names_in(file: Path) -> list[str]:
     """Return `__all__`, or else the public classes and functions. An import would need each module's framework."""
+    if file == SOURCE / "celeriac" / "__init__.py":
+        return [*names_in(file.parent / "app" / "exports.py"), "__version__"]
+
     statements = ast.parse(file.read_text("utf-8")).body
     for each in statements:
         if isinstance(each, ast.Assign) and ast.unparse(each.targets[0]) == "__all__":

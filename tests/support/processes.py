@@ -43,6 +43,7 @@ _CELERIAC_MODULES = (
     "celeriac.app.base",
     "celeriac.app.builtins",
     "celeriac.app.control",
+    "celeriac.app.exports",
     "celeriac.app.worker",
     "celeriac.app.worker_options",
     "celeriac.cli.commands.worker",

@@ -5,7 +5,7 @@ to configure or start one (`worker.py`).
 
 Read `base.py` first, which has `Celeriac`, and then `task.py`, which has `Task`. `control.py` and `events.py` have
 `app.control` and `app.events`, and `django.py` sets up Django and manages its database connections.
-`django_caches.py` keeps its caches open between tasks.
+`django_caches.py` keeps its caches open between tasks. `exports.py` declares the names of the package `celeriac`.
 
 Users subclass `Celeriac` and `Task`, and add attributes with names of their own, such as `models` or `_policy`. Any name
 of the implementation, even one with an underscore, could collide with those. Whatever only Celeriac itself uses is

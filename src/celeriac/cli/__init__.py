@@ -7,15 +7,18 @@ Imports are lazy: ``--help`` loads no app, and a command never loads the depende
 
 from __future__ import annotations
 
+import importlib
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
 PROGRAM = "celeriac"
+_NEED_NO_APP = frozenset({"--help", "-h", "--version"})
+"""A command line with no other words runs no command."""
 
 
 def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: Celeriac | None = None) -> int:
@@ -26,7 +29,7 @@ def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: Ce
         prog_name: The program name shown in usage and error messages.
         app: An app to use instead of ``-A``, for programs that start their own worker.
     """
-    from celeriac._core.system.interpreter import freeze_objects
+    from celeriac._core.system.interpreter import lasting_imports
     from celeriac._core.system.terminal import prepare_streams
     from celeriac.cli.streams import open_missing_streams
 
@@ -34,18 +37,20 @@ def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: Ce
     open_missing_streams()
     prepare_streams()
 
-    _patch_for_pool(sys.argv[1:] if argv is None else argv)
-    from celeriac.cli.program import run
+    words = sys.argv[1:] if argv is None else argv
+    # These modules stay until the process exits. Scanning them in every garbage collection, above all in those at
+    # exit, would take a quarter of a short command's time.
+    with lasting_imports() if argv is None and app is None else nullcontext():
+        if not _NEED_NO_APP.issuperset(words):
+            importlib.import_module("celeriac.app.exports")  # before the patch, as in a program that applies it itself
+        _patch_for_pool(words)
+        from celeriac.cli.program import run
 
-    if argv is None and app is None:
-        # The modules loaded so far stay until the process exits. Scanning them in every garbage collection, above all
-        # in those at exit, would take a quarter of a short command's time.
-        freeze_objects()
     return run(argv, prog_name=prog_name, app=app)
 
 
 def _patch_for_pool(argv: Sequence[str]) -> None:
-    """Patch for gevent or eventlet before anything else is imported. Parsing the options may already import the app."""
+    """Patch for gevent or eventlet before the app is imported, which the parsing of the options may already do."""
     if "worker" in argv:
         from celeriac._core.model.errors import ImproperlyConfigured
         from celeriac._core.runtime.patching import maybe_patch_concurrency

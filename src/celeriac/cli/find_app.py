@@ -18,9 +18,9 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any
 
+import celeriac
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.rules.wording import listed
-from celeriac.app.base import Celeriac
 
 _NAMES = ("app", "celery")
 _MISSING = object()
@@ -63,7 +63,7 @@ def cwd_in_path() -> Iterator[None]:
             sys.path.remove(here)
 
 
-def find_app(path: str) -> Celeriac:
+def find_app(path: str) -> celeriac.Celeriac:
     """Import and return the app that `path` names.
 
     Raises:
@@ -157,7 +157,7 @@ def _skip_import_frames(tb: TracebackType | None) -> TracebackType | None:
     return first
 
 
-def _app_at_attribute(module: ModuleType, attribute: str) -> Celeriac:
+def _app_at_attribute(module: ModuleType, attribute: str) -> celeriac.Celeriac:
     """Resolve ``module:attribute``, where the attribute may be dotted."""
     if not attribute:
         return _in_module(module)
@@ -176,8 +176,8 @@ def _is_celery_app(value: Any) -> bool:
     return any(cls.__name__ == "Celery" and cls.__module__.startswith("celery.") for cls in type(value).__mro__)
 
 
-def _require_app(found: Any) -> Celeriac:
-    if isinstance(found, Celeriac):
+def _require_app(found: Any) -> celeriac.Celeriac:
+    if isinstance(found, celeriac.Celeriac):
         return found
     kind = type(found)
     if _is_celery_app(found):
@@ -189,11 +189,11 @@ def _require_app(found: Any) -> Celeriac:
     raise AppNotFound(f"this is {kind.__module__}.{kind.__qualname__}, not a Celeriac app", hint)
 
 
-def _in_module(module: ModuleType) -> Celeriac:
+def _in_module(module: ModuleType) -> celeriac.Celeriac:
     """Return the app in a module: under a usual name, in the submodule ``celery``, or else under any name."""
     for name in _NAMES:
         found = getattr(module, name, None)
-        if isinstance(found, Celeriac):
+        if isinstance(found, celeriac.Celeriac):
             return found
 
     if hasattr(module, "__path__"):
@@ -203,8 +203,8 @@ def _in_module(module: ModuleType) -> Celeriac:
 
     for value in tuple(vars(module).values()):
         # Check the real type: a proxy such as `current_app` passes isinstance and would create an app.
-        if issubclass(type(value), Celeriac):
-            assert isinstance(value, Celeriac)
+        if issubclass(type(value), celeriac.Celeriac):
+            assert isinstance(value, celeriac.Celeriac)
             return value
 
     # There is no Celeriac app. If there is one of the real Celery, `_require_app` raises an error that says so.
@@ -233,7 +233,7 @@ def _advice_of_other_app(tried: str) -> str | None:
     return None
 
 
-def _app_in_celery_submodule(module: ModuleType) -> Celeriac | None:
+def _app_in_celery_submodule(module: ModuleType) -> celeriac.Celeriac | None:
     name = f"{module.__name__}.celery"
     try:
         below = importlib.import_module(name)
@@ -252,7 +252,7 @@ def _listing(module: ModuleType) -> str:
 
 
 def _advice(module: ModuleType, name: str) -> str:
-    apps = [key for key, value in vars(module).items() if issubclass(type(value), Celeriac)]
+    apps = [key for key, value in vars(module).items() if issubclass(type(value), celeriac.Celeriac)]
     if apps:
         return f"Use -A {name}:{apps[0]}"
     return "Check the name: -A module, -A module:attribute or -A package.module"

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 from msgspec import Struct
@@ -17,11 +18,13 @@ from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
 from celeriac._core.runtime.plain_text import escape_controls
 from celeriac._settings.sources import read_source, resolve
 from celeriac._state import get_current_app
-from celeriac.app.base import Celeriac
 from celeriac.cli import commands
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.find_app import AppNotFound, cwd_in_path, find_app, user_traceback
 from celeriac.cli.user_options import apply_user_options
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
 
 _USEFUL_WITHOUT_STORE = frozenset({"worker", "shell", "migrate", "graph", "report", "upgrade"})
 """Commands that may run with neither an app nor an existing store. A worker can get its tasks from ``--include``."""

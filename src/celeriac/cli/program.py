@@ -7,7 +7,6 @@ pass its app to `run`, call `program` as a click group or add it to a group of i
 
 from __future__ import annotations
 
-import ast
 import importlib.util
 import os
 import sys
@@ -144,10 +143,10 @@ def _write_group(formatter: click.HelpFormatter, title: str, names: Sequence[str
 
 
 def _summary(name: str) -> str:
-    """Return the first line of the docstring of a command's module, without importing that."""
+    """Return the first line of the docstring of a command's module, without importing or parsing that."""
     spec: Any = importlib.util.find_spec(module_of(name))
-    source = spec.loader.get_source(spec.name)
-    return (ast.get_docstring(ast.parse(source or "")) or "").partition("\n")[0]
+    source: str = spec.loader.get_source(spec.name) or ""
+    return source.partition("\n")[0].strip('"')
 
 
 def _show_version(ctx: click.Context, _param: click.Parameter, value: bool) -> None:

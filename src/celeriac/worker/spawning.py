@@ -29,8 +29,8 @@ from celeriac.worker.ipc import FromNode, ProcessChannel, ShareSlotTable, SlotTa
 _PROGRAM = (
     "import sys; "
     "title, pool, *sys.path[:] = sys.argv[1:]; "
-    # A green pool must patch the standard library before anything else is imported.
-    "from celeriac._core.runtime.patching import maybe_patch_concurrency; "
+    # A green pool must patch the standard library before anything but Celeriac is imported.
+    "from celeriac import maybe_patch_concurrency; "
     "maybe_patch_concurrency(['--pool', pool]); "
     "from celeriac.cli.spawned import main; "
     "main()"

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import gc
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import BuiltinFunctionType, CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType
 
 IS_PYPY = sys.implementation.name == "pypy"
@@ -22,6 +23,22 @@ set_gc_threshold: Callable[[int], None] = getattr(gc, "set_threshold", lambda _:
 
 _kept: list[object] = []
 """The objects that were passed to `never_free` on PyPy."""
+
+
+@contextmanager
+def lasting_imports() -> Iterator[None]:
+    """Keep the garbage collector away from modules that stay until the process ends.
+
+    It would scan their objects several times while they are imported, and again in each process that is forked.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+        freeze_objects()
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class ObjectScanner:

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-import celeriac
 from celeriac import canvas
 from celeriac._core.model.advice.extras import pip_command
 from celeriac._core.model.errors import MissingDependency
+from celeriac.app import exports
 from celeriac.cli.command import OverridableCommand, ignored_option
 from celeriac.cli.invocation import Invocation, load_app
 
@@ -78,9 +78,8 @@ def namespace(app: Celeriac, *, with_tasks: bool) -> dict[str, Any]:
                 names[short] = tasks[name]
 
     names |= {name: getattr(canvas, name) for name in _CANVAS}
-    for name in celeriac.__all__:
-        if not name.startswith("_"):
-            names.setdefault(name, getattr(celeriac, name))
+    for name in exports.__all__:
+        names.setdefault(name, getattr(exports, name))
 
     # Added last, so that a task with one of these names cannot shadow the app.
     return {**names, "app": app, "celery": app}
