@@ -1,7 +1,8 @@
 """One call's use of named limits, outside the node: its keys and costs, and its requests for tokens.
 
-A node gets the permits of a task before the task starts. A step of a durable task asks for its own token instead, with
-`LimitedCall.request_token`. `_core/limits/step_tokens.py` makes the decision, and this module reads and writes for it.
+A node gets the permits of a task before the task starts. A step of a durable task and `Limit.acquire` ask for their own
+tokens instead, with `LimitedCall.request_token`. `_core/limits/step_tokens.py` makes the decision, and this module reads
+and writes for it.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from celeriac._client.key_secret import has_key_secret, secret_reader
 from celeriac._client.protocols import AppLike
 from celeriac._client.served_tasks import as_served
 from celeriac._core.limits.buckets import POLL_MIN_S, Asker, BucketRecord
@@ -21,7 +23,10 @@ from celeriac._core.limits.keys import Key
 from celeriac._core.limits.step_tokens import decide_step
 from celeriac._core.limits.table import LimitTable, shown_key
 from celeriac._core.model.calls.call import RequestFields
-from celeriac._core.model.calls.policy import TaskLimits, TaskPolicy, key_label
+from celeriac._core.model.calls.hidden import SECRETS, HiddenArguments
+from celeriac._core.model.calls.policy import KeyArgument, TaskLimits, TaskPolicy, key_label
+from celeriac._settings import Settings
+from celeriac._settings.serializers import hidden_by_settings
 
 _SWAPS_MAX = 16
 """How often a request tries to write the buckets while other processes keep changing them."""
@@ -39,7 +44,7 @@ class Requester(NamedTuple):
     line: str = ""
     """The digest of its fair lane: the group of calls, such as those of one customer, that takes turns with others."""
     task: str = ""
-    """The task under whose name operators see the limit."""
+    """The task under whose name operators see the limit, or "" for `Limit.acquire`."""
 
 
 def requester_of(policy: TaskPolicy, fields: RequestFields) -> Requester:
@@ -54,6 +59,22 @@ def requester_of(policy: TaskPolicy, fields: RequestFields) -> Requester:
 
 def _short_digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
+def with_hidden_keys(limits: TaskLimits, serializer: str | None, conf: Settings) -> TaskLimits:
+    """Note for each limit whether the values of its key must be kept hidden, and add the secret for hashing them."""
+    if not limits.key_groups:
+        return limits
+    hidden = hidden_by_settings(conf, serializer) or SECRETS
+    hides_all = has_key_secret(conf)
+    shared = [replace(limit, hides_key=hides_all or is_key_hidden(limit.by, hidden)) for limit in limits.shared]
+    return replace(limits, shared=tuple(shared), read_secret=secret_reader(conf))
+
+
+def is_key_hidden(by: tuple[KeyArgument, ...], hidden: HiddenArguments | None) -> bool:
+    """Return whether the values of a key must not be stored or shown."""
+    names = (name for argument in by for name in argument.name.split("."))
+    return hidden is not None and (hidden.is_all or any(map(hidden.has_name, names)))
 
 
 class LimitedCall:

@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Mapping
 from datetime import datetime, timezone
-from typing import Any
+from typing import Any, Protocol
 
 from celeriac._core.wire.headers import aware
 
@@ -19,6 +19,16 @@ _ROUNDING_ERROR_MS = 0.001
 """Floating-point error in sums of seconds, ignored when rounding up to milliseconds."""
 
 
+class Timeline(Protocol):
+    """What moves a clock, and runs all that becomes due meanwhile."""
+
+    def advance(self, duration: float) -> object:
+        """Let so many seconds pass."""
+
+    async def aadvance(self, duration: float) -> object:
+        """Like `advance`, on an event loop."""
+
+
 class SandboxClock:
     """A virtual clock that starts at the current time and only moves on request, regardless of machine speed.
 
@@ -26,7 +36,8 @@ class SandboxClock:
     are due at the same time.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, timeline: Timeline | None = None) -> None:
+        self._timeline = timeline
         self._began_at = float(math.floor(time.time()))
         self._passed_s = 0.0
 
@@ -41,6 +52,20 @@ class SandboxClock:
     def move_to(self, at: float) -> None:
         """Advance the clock to the monotonic time `at`, rounded up to a whole millisecond."""
         self._passed_s = max(self._passed_s, math.ceil(at * 1000 - _ROUNDING_ERROR_MS) / 1000)
+
+    def sleep(self, duration_s: float, /) -> None:
+        """Let so many virtual seconds pass."""
+        if self._timeline is None:
+            self.move_to(self._passed_s + duration_s)
+        else:
+            self._timeline.advance(duration_s)
+
+    async def asleep(self, duration_s: float, /) -> None:
+        """Like `sleep`, without blocking the event loop."""
+        if self._timeline is None:
+            self.sleep(duration_s)
+        else:
+            await self._timeline.aadvance(duration_s)
 
     def placed(self, options: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the call options with `eta` and `expires` translated to this clock.

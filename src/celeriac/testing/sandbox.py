@@ -145,7 +145,7 @@ class Sandbox:
         self._declared: Mapping[str, Any] = {}
         """The app's periodic tasks, as they were last given to the scheduler."""
 
-        self.clock = SandboxClock()
+        self.clock = SandboxClock(self)
         self.sent: list[SentMessage] = []
         """All messages that the broker received, in order: calls, workflow steps and retries.
 

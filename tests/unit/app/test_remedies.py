@@ -97,15 +97,15 @@ MISTAKES = {
     ),
     "burst of a limit": Mistake(
         AT_ONCE,
-        wrong="fair_by='tenant', limits=[Limit('name', rate='1/m', burst=3)]",
-        message="use max_concurrency instead of a rate",
-        right="fair_by='tenant', limits=[Limit('name', max_concurrency=3)]",
+        wrong="fair_by='tenant', limits=[Limit('name', max_concurrency=3, burst=3)]",
+        message="give it a rate",
+        right="fair_by='tenant', limits=[Limit('name', rate='1/m', burst=3)]",
     ),
     "burst of a task": Mistake(
         AT_ONCE,
         wrong="fair_by='tenant', rate_limit='1/m', burst=3",
-        message="use max_concurrency instead of a rate",
-        right="fair_by='tenant', max_concurrency=3",
+        message="give the task a Limit that has it",
+        right="fair_by='tenant', limits=[Limit('name', rate='1/m', burst=3)]",
         is_warning=True,
     ),
     "name of a stored schedule": Mistake(

@@ -47,7 +47,8 @@ Three other parties use a bucket:
 
 - An operator changes a limit through `operations/waiting/limits.py`.
 - A running call corrects its cost, or starts a cooldown, through `_client/named_limits.py`.
-- A step of a durable task asks for its own token, through `_client/limited_calls.py`. `step_tokens.py` decides.
+- A step of a durable task, or a call of `Limit.acquire`, asks for its own token through `_client/limited_calls.py`.
+  `step_tokens.py` decides.
 
 Lanes
 -----

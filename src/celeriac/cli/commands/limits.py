@@ -26,6 +26,7 @@ Examples:
   celeriac -A proj limits
   celeriac -A proj limits show 'per customer'                  with its keys
   celeriac -A proj limits set provider --max-concurrency 10
+  celeriac -A proj limits set provider --rate 1000/d --burst 1000
   celeriac -A proj limits set 'per customer' --rate 600/m --key customer=acme
   celeriac -A proj limits reset 'per customer' --key customer=acme
 
@@ -109,12 +110,13 @@ def show(invocation: Invocation, /, name: str, values: Sequence[str], wants_json
         click.echo(as_data.dump(to_builtins(uses[0] if values else status)))
     else:
         _show(invocation, [(status, use) for use in uses])
-        click.echo(f"Tasks: {', '.join(status.tasks)}")
+        click.echo(f"Tasks: {', '.join(status.tasks) or 'none; it is used with acquire()'}")
 
 
 @limits.command("set", cls=CliCommand)
 @click.argument("name")
 @click.option("--rate", metavar="RATE", help="Starts, such as 10/s or 600/m, or unlimited.")
+@click.option("--burst", type=int, metavar="N", help="Starts that the rate allows at once; 1 spreads them evenly.")
 @click.option("--max-concurrency", type=_concurrency, metavar="N", help="Runs at once, or unlimited.")
 @_key_option
 @click.pass_obj
@@ -123,13 +125,14 @@ def set_limit(
     /,
     name: str,
     rate: str | None,
+    burst: int | None,
     max_concurrency: int | Literal["unlimited"] | None,
     values: Sequence[str],
 ) -> None:
     """Change what a limit allows, for one key or for all."""
     with _limits(invocation) as operations:
         key = _key(operations.get(name), values)
-        if not operations.set(name, key=key, rate=rate, max_concurrency=max_concurrency):
+        if not operations.set(name, key=key, rate=rate, burst=burst, max_concurrency=max_concurrency):
             notice(invocation, "No change: these values were already set.")
         _show(invocation, [(operations.get(name), operations.use(name, key))])
         _say_when_calls_return(invocation)
@@ -170,6 +173,10 @@ def _key_text(status: LimitStatus, use: LimitUse) -> str:
     return f"each {', '.join(status.by)}" if status.by else ""
 
 
+def _burst_text(use: LimitUse) -> str:
+    return f"burst {use.burst:,}" if use.burst_left is None else f"burst {use.burst_left:,} of {use.burst:,} left"
+
+
 def _show(invocation: Invocation, uses: Sequence[tuple[LimitStatus, LimitUse]]) -> None:
     from rich.text import Text
 
@@ -180,6 +187,8 @@ def _show(invocation: Invocation, uses: Sequence[tuple[LimitStatus, LimitUse]]) 
     )  # fmt: skip
     for status, use in uses:
         notes = [note for note, applies in (("used up", use.is_used_up), ("changed", use.is_overridden)) if applies]
+        if use.burst > 1:
+            notes.insert(0, _burst_text(use))
         rows.add_row(
             Text(status.name),
             Text(_key_text(status, use)),

@@ -21,12 +21,13 @@ def limits(cluster: Cluster) -> dict[str, Any]:
     return {"limits": cluster.operations.limits.list()}
 
 
-@action("limits/set", typed=["rate", "max_concurrency", "key"])
+@action("limits/set", typed=["rate", "burst", "max_concurrency", "key"])
 def set_limit(
     cluster: Cluster,
     name: Name,
     rate: Name | None = None,
     max_concurrency: int | Name | None = None,
+    burst: int | Name | None = None,
     key: _Key = None,
     digest: _Digest | None = None,
 ) -> dict[str, Any]:
@@ -35,7 +36,9 @@ def set_limit(
     chosen = _chosen_key(key, digest)
     warning = operations.key_warning(name, chosen)  # first, because the change makes the key known
 
-    has_changed = operations.set(name, rate=rate, max_concurrency=_concurrency(max_concurrency), key=chosen)
+    has_changed = operations.set(
+        name, rate=rate, max_concurrency=_number(max_concurrency), burst=_number(burst), key=chosen
+    )
     note = describe_return_of_calls(cluster.operations.servers.broker_facts())
     return {"has_changed": has_changed, "note": note, "warning": warning}
 
@@ -57,6 +60,6 @@ def _chosen_key(key: _Key, digest: str | None) -> object:
     return ListedKey(digest)
 
 
-def _concurrency(given: int | str | None) -> Any:
+def _number(given: int | str | None) -> Any:
     """Return the number that a text stands for. `LimitOperations.set` checks whatever else is given."""
     return int(given) if isinstance(given, str) and given.isdecimal() else given

@@ -26,6 +26,14 @@ class AppClock(Clock, Protocol):
         """Return call options with their datetimes converted from the system clock, which callers use, to this one."""
         ...
 
+    def sleep(self, duration_s: float, /) -> object:
+        """Return once this clock has moved on by so many seconds."""
+        ...
+
+    async def asleep(self, duration_s: float, /) -> object:
+        """Like `sleep`, without blocking the event loop."""
+        ...
+
 
 class SystemClock:
     """The operating system's clocks."""
@@ -39,6 +47,18 @@ class SystemClock:
     def placed(options: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the options unchanged, because callers use this clock too."""
         return options
+
+    @staticmethod
+    def sleep(duration_s: float, /) -> None:
+        """Block this thread, or only this greenlet if `time` is patched."""
+        time.sleep(duration_s)
+
+    @staticmethod
+    async def asleep(duration_s: float, /) -> None:
+        """Like `sleep`, without blocking the event loop."""
+        import asyncio  # loaded already: this runs on a loop
+
+        await asyncio.sleep(duration_s)
 
 
 class CallerClock(SystemClock):

@@ -15,6 +15,11 @@ function runningCell(limit, { digest, running, max_concurrency: most }) {
   return isSum ? amount(running) : h("div.progress", h("div.row", `${number(running)} of ${number(most)}`), meter(running / most));
 }
 
+function burstCell({ burst, burst_left: left }) {
+  if (burst === 1) return h("span.zero", "–");
+  return left === null ? number(burst) : `${number(left)} of ${number(burst)} left`;
+}
+
 /** The form that changes the row `use`, or with `asksForKey` a key that is typed. */
 function change(page, limit, use, asksForKey = false) {
   const label = asksForKey ? "Change a key" : "Change";
@@ -22,13 +27,14 @@ function change(page, limit, use, asksForKey = false) {
   const fields = () => [
     ...(asksForKey ? limit.by.map(keyField) : [keyCell(limit, use)]),
     ["Rate, such as 600/m or unlimited", h("input", { name: "rate", placeholder: use.rate ?? "unlimited" })],
+    ["Burst: starts that the rate allows at once", h("input", { name: "burst", placeholder: use.burst })],
     ["Runs at once, or unlimited", h("input", { name: "most", placeholder: use.max_concurrency ?? "unlimited" })],
   ];
 
   const body = (form) => {
     const values = limit.by.map((_, index) => form[`key${index}`]);
     const key = asksForKey ? { key: values.length > 1 ? values : values[0] } : { digest: use.digest || null };
-    return { name: limit.name, rate: form.rate || null, max_concurrency: form.most || null, ...key };
+    return { name: limit.name, rate: form.rate || null, burst: form.burst || null, max_concurrency: form.most || null, ...key };
   };
   const done = changedOr(`${limit.name} was changed.`, `${limit.name} already had these values.`);
   return formAction(page, label, { title: `${label}: ${limit.name}`, fields, path: "limits/set", body, done });
@@ -44,6 +50,7 @@ function limitCard(page, limit) {
   const columns = [
     { title: "Key", cell: (use) => keyCell(limit, use) },
     { title: "Rate", class: "number", width: 100, cell: ({ rate }) => rate ?? h("span.zero", "–") },
+    [limit.use, ...limit.keys].some((use) => use.burst > 1) && { title: "Burst", class: "number", width: 160, cell: burstCell },
     { title: "Last minute", class: "number", width: 110, cell: (use) => amount(use.starts_last_minute) },
     { title: "At once", class: "number", width: 90, cell: (use) => use.max_concurrency ?? h("span.zero", "–") },
     { title: "Running", width: 130, cell: (use) => runningCell(limit, use) },
