@@ -34,6 +34,7 @@ with ``celeriac:1:``, where 1 is the layout version, and Celery ignores them.
 - ``dead-letters`` and related keys: dead and parked letters, described in ``dead_letters.lua``.
 - ``lanes:<queue>`` and related keys: the messages that wait in lanes, described in ``lanes.lua``.
 - ``skip:<owner>`` (hash, expiring): the lanes that an owner skips, described in ``skipped_lanes.lua``.
+- ``weights:<series>`` (hash, expiring): a copy of the weights of lanes, described in ``copy_weights.lua``.
 - ``history:keys`` (zset) and ``history:values`` (hash): the task history, described in ``sorted_keys.py``.
 - ``swept``, ``grace`` (strings, expiring): exist after each sweep, and for one lease after an outage.
 - ``resting`` (string, expiring): stands for ``swept`` while the only worker is idle and sweeps rarely.
@@ -186,6 +187,10 @@ class RedisKeys:
     def turns(self, queue: str) -> tuple[str, ...]:
         """Return the keys of the sorted sets that say which lane of a queue is served next, one per level."""
         return tuple(f"{self.own_prefix}turns:{level}:{queue}" for level in self.lane_levels)
+
+    def visits(self, queue: str) -> str:
+        """Return the key of the hash that says how far the lanes with sublanes or weights have been served."""
+        return f"{self.own_prefix}lanes-visits:{queue}"
 
     def paused_lanes(self, queue: str) -> str:
         """Return the key of the hash of a queue's paused lanes."""

@@ -30,6 +30,8 @@ LOST = b"lost"
 """Script reply: the server no longer knows the lease owner, because its claims were reclaimed."""
 SKIPPED = b"skipped"
 """Script reply: the server does not have the set of skipped lanes that the request builds on."""
+WEIGHTS = b"weights"
+"""Script reply: the server's copy of the weights is missing, or older than the request asks for."""
 SHORT = b"short"
 """Script reply: the longer idle lease was refused, because the owner claimed a message recently."""
 NO_CLAIM = 0
@@ -205,7 +207,16 @@ class SkippedChange(NamedTuple):
     """The version that the server should have, or 0 to start from an empty set."""
     version: int
     added: Sequence[str] = ()
+    """Flat pairs of a lane and the first level that is skipped."""
     removed: Sequence[str] = ()
+
+
+class WeightsWanted(NamedTuple):
+    """The copy of the weights that a request uses (``copy_weights.lua``)."""
+
+    series: str
+    version_min: int = -1
+    """The request is declined if the copy is older. With the default, it runs even without one."""
 
 
 class IdleNotice(NamedTuple):
@@ -226,6 +237,7 @@ class ClaimDemand(NamedTuple):
     inbox: Inbox | None = None
     skipped: SkippedChange | None = None
     idle_notice: IdleNotice | None = None
+    weights: WeightsWanted | None = None
 
 
 NO_DEMAND = ClaimDemand((), 0)
@@ -318,6 +330,7 @@ class LeaseScripts:
                 owner.last_key,
                 demand.skipped,
                 demand.idle_notice,
+                demand.weights,
             )
         )
         return self.settle_and_claim.command([self._key], [request, *batch.records, *batch.follow_ups])

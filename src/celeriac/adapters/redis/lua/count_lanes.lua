@@ -9,6 +9,7 @@ local limit = tonumber(ARGV[2])
 local index = own .. 'lanes:' .. queue
 local ready = own .. 'lanes-ready:' .. queue
 local LOCKED_READ_MAX = 5000
+local SUBLANES_READ_MAX = 16
 
 -- The entries of an ordered lane include those that are claimed, delayed or parked. If there are too many to read, only
 -- the first entry of a lane is checked.
@@ -17,6 +18,22 @@ local reads_locked = redis.call('HLEN', own .. 'lanes-locked:' .. queue) <= LOCK
 for _, entry in ipairs(reads_locked and redis.call('HKEYS', own .. 'lanes-locked:' .. queue) or {}) do
   local name = string.match(entry, '^%S*')
   locked[name] = (locked[name] or 0) + 1
+end
+
+-- Return the first entry of a lane. If it has sublanes, return the oldest of their first entries, for the lane's age.
+local function first_of(name)
+  local first = redis.call('ZRANGEBYLEX', index, '[' .. name .. ' ', '+', 'LIMIT', 0, 1)[1]
+  local lane = string.sub(first, 1, -18)
+  local entry = redis.call('HEXISTS', own .. 'lanes-visits:' .. queue, lane) == 1 and first
+  for _ = 1, entry and SUBLANES_READ_MAX or 0 do
+    entry = redis.call('ZRANGEBYLEX', index, '(' .. string.sub(entry, 1, -14) .. '~', '(' .. lane .. '!', 'LIMIT', 0, 1)[1]
+    if not entry then
+      break
+    elseif tonumber(string.sub(entry, -13), 16) < tonumber(string.sub(first, -13), 16) then
+      first = entry
+    end
+  end
+  return first
 end
 
 local lanes = longest_lanes(index)
@@ -29,7 +46,7 @@ local result = {listed + redis.call('HLEN', ready) - lane_of(index, '\\/').count
 for at = 1, math.min(#lanes, limit) do
   local lane = lanes[at]
   if lane.count > 0 then
-    local entry = redis.call('ZRANGEBYLEX', index, '[' .. lane.name .. ' ', '+', 'LIMIT', 0, 1)[1]
+    local entry = first_of(lane.name)
     local is_in_lane = not lane.listed and redis.call('HEXISTS', ready, entry) == 1
     local count = (lane.listed or is_in_lane or reads_locked) and lane.count or lane.count - 1
     result[#result + 1] = {lane.name, count, is_in_lane and entry or '', lane.listed or ''}

@@ -63,7 +63,7 @@ for at = 4, #ARGV, 3 do
     run.ready[count + 2] = stored
     run.entries[count + 1] = '0'
     run.entries[count + 2] = entry
-    local lane = string.sub(entry, 1, -17) .. queue
+    local lane = string.sub(entry, 1, -14) .. queue -- with its sublane
     if not seen[lane] then
       seen[lane] = true
       run.firsts[#run.firsts + 1] = entry

@@ -14,7 +14,7 @@ for _ = 1, tonumber(ARGV[2]) do
   local entry = call_or_repair('ZRANGEBYLEX', own .. 'lanes:' .. queue, start, '+', 'LIMIT', 0, 1)[1]
   if not entry then
     if start == '-' then
-      redis.call('DEL', own .. 'lanes-locked:' .. queue, unpack(KEYS, 3))
+      redis.call('DEL', own .. 'lanes-locked:' .. queue, own .. 'lanes-visits:' .. queue, unpack(KEYS, 3))
       redis.call('SREM', own .. 'queues-with-lanes', queue)
     end
     return redis.call('DEL', cursor)

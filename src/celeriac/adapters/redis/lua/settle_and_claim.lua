@@ -5,8 +5,8 @@
 -- ARGV[1] is the request, a msgpack array whose fields are named below. The records follow it, each as two arguments:
 -- key and value. Then come the follow-ups without a lane, each as three: position, list,
 -- envelope. A position is an index into `tags`, or 0 for a settlement without a receipt.
--- Returns 'lost' if the owner's claims were reclaimed, 'skipped' if the owner must send all the lanes that it skips, or
--- the array that `build_reply` builds.
+-- Returns 'lost' if the owner's claims were reclaimed, 'skipped' if the owner must send all the lanes that it skips,
+-- 'weights' if it must run copy_weights.lua, or the array that `build_reply` builds.
 
 -- Each run creates the functions that it passes, so those that few requests need are included where they are used.
 --@include envelopes
@@ -36,6 +36,7 @@ local inbox = request[13] -- {level, queue} of the waiting connection that makes
 local last_known_key = request[14] -- the owner's, because a server may have lost its latest writes
 local skipped_change = request[15] -- the `change` of skipped_lanes.lua, or nil if the owner skips no lane
 local idle_notice = request[16] -- {channel, queues} for idle_consumers.lua, or nil
+local weights_wanted = request[17] -- {series, the lowest version that will do}, or nil if the owner knows no weight
 
 allow_at_maxmemory(OWN)
 local LEASES = OWN .. 'leases'
@@ -121,6 +122,11 @@ if fence and number <= tonumber(fence) then
   -- The request was abandoned and fenced by recover.lua before it arrived.
   empty_inbox()
   return build_reply()
+end
+
+local weights_key = weights_wanted and OWN .. 'weights:' .. weights_wanted[1]
+if weights_key and (tonumber(redis.pcall('HGET', weights_key, 'version')) or -1) < weights_wanted[2] then
+  return 'weights'
 end
 
 local skip_key = nil

@@ -66,6 +66,9 @@ local function give_back_turn(verdict, raw)
   if is_keyed then
     given_back[turns][member] = given_back[turns][member] or verdict.order
   end
+  if is_keyed and weights_key and verdict.after_s <= 0 then -- a lane with a weight gets only this part of its turn back
+    call_or_repair('HINCRBY', OWN .. 'lanes-visits:' .. verdict.queue, member .. level .. ' used', -1)
+  end
 end
 
 -- Return a message to the due set or its lane, or collect it in `requeued_by_list`.
