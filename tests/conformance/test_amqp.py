@@ -6,6 +6,7 @@ from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac_conformance.broker.backlog import BrokerBacklogTests
 from celeriac_conformance.broker.failures import BrokerFailureTests
 from celeriac_conformance.broker.lanes import BrokerLaneTests
+from celeriac_conformance.broker.shares import BrokerShareTests
 from celeriac_conformance.broker_suite import BrokerSuite
 from conformance.probes import AmqpBrokerProbe
 from conformance.rabbit import OnRabbit
@@ -28,6 +29,7 @@ class TestClassicQueues(OnRabbit, BrokerSuite):
             BrokerBacklogTests: unopened.backlog,
             BrokerFailureTests: unopened.failures,
             BrokerLaneTests: unopened.lanes,
+            BrokerShareTests: unopened.lanes,
         }
         for suite, part in parts.items():
             if method.__name__ in vars(suite):

@@ -36,6 +36,7 @@ from celeriac_conformance.broker.failures import BrokerFailureTests
 from celeriac_conformance.broker.histories import BrokerModelTests
 from celeriac_conformance.broker.lanes import BrokerLaneTests
 from celeriac_conformance.broker.settlement import BrokerSettlementTests
+from celeriac_conformance.broker.shares import BrokerShareTests
 from celeriac_conformance.broker.transfer import BrokerTransferTests
 from celeriac_conformance.broker.waiting import BrokerWaitTests
 
@@ -49,6 +50,7 @@ class BrokerContractTests(
     BrokerBacklogTests,
     BrokerFailureTests,
     BrokerLaneTests,
+    BrokerShareTests,
     BrokerTransferTests,
     BrokerFactTests,
 ):

@@ -49,8 +49,8 @@ def _alternates(ids: Sequence[str]) -> bool:
     return all((one[0] in "po") != (other[0] in "po") for one, other in pairwise(ids))
 
 
-class BrokerLaneTests(BrokerTestBase):
-    """Tests that lanes take turns, and that an ordered lane delivers one message at a time, in order."""
+class LaneTestBase(BrokerTestBase):
+    """What the tests of lanes share."""
 
     def store_contents(self) -> str | None:
         """Return all keys and values of the store as text, or None to skip the search for remains of a lane."""
@@ -103,6 +103,10 @@ class BrokerLaneTests(BrokerTestBase):
         backlog = self.broker.backlog
         while (cursor := backlog.change("q", "delayed" if makes_ready else None, cursor, 3, change).cursor) is not None:
             pass
+
+
+class BrokerLaneTests(LaneTestBase):
+    """Tests that lanes take turns, and that an ordered lane delivers one message at a time, in order."""
 
     # ---------------------------------------------------------------- every broker
 
