@@ -7,9 +7,9 @@ import platform
 from pathlib import Path
 
 
-def describe_machine() -> str:
+def describe_machine(python_version: str = platform.python_version()) -> str:
     """Return the processor, the number of cores and the version of Python, as a phrase."""
-    return f"{os.cpu_count()} cores ({_processor()}), Python {platform.python_version()}"
+    return f"{os.cpu_count()} cores ({_processor()}), Python {python_version}"
 
 
 def _processor() -> str:

@@ -38,13 +38,13 @@ def peers_python() -> str:
     return installed_python(PEERS_VENV, PEERS)
 
 
-def installed_python(folder: Path, requirements: Sequence[str]) -> str:
+def installed_python(folder: Path, requirements: Sequence[str], base_python: str = sys.executable) -> str:
     """Return the interpreter of an environment, which gets these arguments of ``pip install`` on first use."""
     python = folder / "bin" / "python"
     if not (folder / ".installed").exists():
         print(f"installing the peers into {folder}", file=sys.stderr)
         steps = (
-            [sys.executable, "-m", "venv", str(folder)],
+            [base_python, "-m", "venv", str(folder)],
             [str(python), "-m", "pip", "install", "-q", "--disable-pip-version-check", *requirements],
         )
         for step in steps:

@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
+from string import Template
 from typing import NamedTuple
 
 from bench import ROOT
@@ -50,6 +51,8 @@ _WAIT_S = 45.0
 _WARM_UP = 20
 _COMMIT_S = 0.02
 """Time for the outcomes of the last tasks to be stored, before the CPU time is read."""
+_OPEN_TRANSACTIONS = """SELECT pid FROM pg_stat_activity
+    WHERE xact_start IS NOT NULL AND backend_type = 'client backend' AND pid <> pg_backend_pid()"""
 
 
 class Cost(NamedTuple):
@@ -59,8 +62,17 @@ class Cost(NamedTuple):
     cpu: float
 
 
+class Shares(NamedTuple):
+    """The CPU time of a system's parts. `busiest` is that of the one process of the workers that has used the most."""
+
+    client: float
+    workers: float
+    servers: float
+    busiest: float
+
+
 def _writer_lock(database: Path) -> Path:
-    """Return the file that the writers of an SQLite store lock. A baseline commit may use the second name."""
+    """Return the file that the writers of our SQLite store lock. A baseline commit may use the second name."""
     candidates = [Path(f"{database}-lock"), Path(f"{database}-gate")]
     return next(path for path in candidates if path.exists())
 
@@ -73,8 +85,10 @@ class System:
         source: For Celeriac, the tree to run.
         store: "redis", "sqlite", "postgres", "pgbouncer", "mariadb", or a RabbitMQ server. With RabbitMQ, results are
             in Redis.
-        workers: The worker commands, if they are not those in `WORKERS`.
+        workers: The worker commands, if they are not those in `WORKERS`. A command has the arguments of `python`, or
+            begins with a program of its environment. It may name variables, such as ``$BENCH_STORE``.
         variables: Further environment variables.
+        package: The package of `bench` that has the module.
     """
 
     def __init__(
@@ -87,6 +101,7 @@ class System:
         store: str | RabbitServer,
         workers: Sequence[str] = (),
         variables: Mapping[str, str] | None = None,
+        package: str = "ordinary",
     ) -> None:
         folder.mkdir()
         self.source, self.folder, self._stack, self._python = source, folder, stack, python
@@ -97,6 +112,7 @@ class System:
         self._env.update(variables or {})
         self._env.pop("PYTHONDONTWRITEBYTECODE", None)
         self.servers: list[int] = []
+        self._postgres_url: str | None = None
         if self._database:
             self._env["BENCH_STORE"] = f"sqlite:///{self._database}"
         elif store in ("postgres", "pgbouncer"):
@@ -106,6 +122,7 @@ class System:
             front = stack.enter_context(PgBouncer(postgres)) if store == "pgbouncer" else postgres
             self._env["BENCH_STORE"] = front.new_database()
             self.servers.append(postgres.pid)
+            self._postgres_url = postgres.root
         elif store == "mariadb":
             from support.servers.sql import MariaDbServer
 
@@ -121,19 +138,28 @@ class System:
             self._env["BENCH_STORE"] = store.url
             self.servers.append(store.pid)
         self.url = self._env["BENCH_STORE"]
-        self.client = self._start(f"-m bench.ordinary.client bench.ordinary.on_{library}", subprocess.PIPE)
+        self.client = self._start(f"-m bench.ordinary.client bench.{package}.on_{library}", subprocess.PIPE)
         self.calls: Sequence[str] = self._answer()
-        self._workers = [self._start(words) for words in workers or WORKERS[library]]
+        self.worker_commands = workers or WORKERS[library]
+        self._workers = [self._start(words) for words in self.worker_commands]
         self._pids: list[int] = []
 
     def _start(self, words: str, pipe: int | None = None) -> subprocess.Popen[bytes]:
         env = {**self._env, "BENCH_TRACK_STARTED": "1"} if words.endswith("-E") else self._env
+        first, *rest = Template(words).safe_substitute(env).split()
+        program = [self._python, first] if first.startswith("-") else [str(Path(self._python).with_name(first))]
+
         with (self.folder / "log").open("ab") as log:
             process = subprocess.Popen(
-                [self._python, *words.split()], cwd=self.folder, env=env, stdin=pipe, stdout=pipe or log, stderr=log
+                [*program, *rest], cwd=self.folder, env=env, stdin=pipe, stdout=pipe or log, stderr=log
             )
         self._stack.callback(kill_tree, process)
         return process
+
+    def run(self, words: str) -> None:
+        """Run a command to its end."""
+        if self._start(words).wait(_WAIT_S):
+            raise self._failure(f"{words} failed")
 
     def _failure(self, what: str) -> BenchError:
         return BenchError(f"{self.folder.name}: {what}\n{(self.folder / 'log').read_text(errors='replace')[-2000:]}")
@@ -146,9 +172,17 @@ class System:
 
     def call(self, name: str, times: int, *arguments: int) -> list[float]:
         """Make one of `calls` several times in the client, and return the seconds of each."""
+        self.begin_call(name, times, *arguments)
+        return self.end_call()
+
+    def begin_call(self, name: str, times: int, *arguments: float) -> None:
+        """Do the first half of `call`, so that several clients can work at once."""
         assert self.client.stdin is not None
         self.client.stdin.write(json.dumps([name, times, arguments]).encode() + b"\n")
         self.client.stdin.flush()
+
+    def end_call(self) -> list[float]:
+        """Do the second half of `call`."""
         return self._answer()
 
     def wait_for(self, count: int) -> None:
@@ -164,6 +198,27 @@ class System:
     def cpu_s(self) -> float:
         """Return the CPU time of the client, the workers and the servers so far."""
         return cpu_s(self.client.pid) + self.workers_cpu_s() + sum(map(tree_cpu_s, self.servers))
+
+    def shares(self) -> Shares:
+        """Return the CPU seconds of each part so far. The workers' share includes children that have ended."""
+        return Shares(
+            client=cpu_s(self.client.pid),
+            workers=sum(tree_cpu_s(worker.pid) for worker in self._workers),
+            servers=sum(map(tree_cpu_s, self.servers)),
+            busiest=max(map(cpu_s, self._pids), default=0.0),
+        )
+
+    def wait_until_idle(self) -> None:
+        """Wait until the last acknowledgements are written: for two spells of 30 ms that are nearly idle."""
+        pids = self._pids + [pid for server in self.servers for pid in tree(server)]
+        idle_spells = 0
+        for _ in range(50):
+            before_s = sum(map(cpu_s, pids))
+            time.sleep(0.03)
+            was_idle = sum(map(cpu_s, pids)) - before_s < 0.002
+            idle_spells = idle_spells + 1 if was_idle else 0
+            if idle_spells == 2:
+                return
 
     def workers_cpu_s(self) -> float:
         """Return the CPU time so far of the processes that `note_processes` has found."""
@@ -184,6 +239,11 @@ class System:
             worker.wait(_WAIT_S)
         self._workers = [self._start(words) for words in workers]
 
+    def kill_workers(self) -> None:
+        """Kill all processes of the workers."""
+        for worker in self._workers:
+            kill_tree(worker)
+
     def warm_up(self, names: Sequence[str] = ("order", "empty")) -> None:
         """Wait until the workers run these workloads, each of which counts once."""
         for name in names:
@@ -195,17 +255,36 @@ class System:
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Stop the workers' processes for the block, so that a backlog builds up without a new worker start."""
-        with ExitStack() as stack:
-            if self._database:  # no worker may be stopped while it holds a lock for writing
-                lock = stack.enter_context(_writer_lock(self._database).open("rb"))
-                fcntl.flock(lock, fcntl.LOCK_EX)
-                stack.enter_context(closing(sqlite3.connect(self._database, timeout=30))).execute("BEGIN IMMEDIATE")
-            signal_all(self._pids, signal.SIGSTOP)
-            time.sleep(_COMMIT_S)
         try:
+            self._stop_workers()
+            for _ in range(50):
+                if not self._has_open_transaction():
+                    break
+                signal_all(self._pids, signal.SIGCONT)
+                time.sleep(_COMMIT_S)
+                self._stop_workers()
             yield
         finally:
             signal_all(self._pids, signal.SIGCONT)
+
+    def _stop_workers(self) -> None:
+        """Stop the processes at a moment at which none of them holds a lock for writing to SQLite."""
+        with ExitStack() as stack:
+            if self._database and self.source:
+                lock = stack.enter_context(_writer_lock(self._database).open("rb"))
+                fcntl.flock(lock, fcntl.LOCK_EX)
+            if self._database:
+                stack.enter_context(closing(sqlite3.connect(self._database, timeout=30))).execute("BEGIN IMMEDIATE")
+            signal_all(self._pids, signal.SIGSTOP)
+            time.sleep(_COMMIT_S)
+
+    def _has_open_transaction(self) -> bool:
+        """Return whether a stopped worker may hold locks of PostgreSQL, which would block the client."""
+        if self._postgres_url is None:
+            return False
+        from support.servers.sql import sql
+
+        return bool(sql(self._postgres_url, _OPEN_TRANSACTIONS))
 
     def measure(self, name: str, count: int) -> dict[str, Cost]:
         """Run a workload of `count` units, and return the cost per unit of each of its rows."""

@@ -34,13 +34,21 @@ async def empty() -> None:
     counter.add()
 
 
+async def _send_order() -> None:
+    await order.kicker().with_labels(**HEADERS).kiq(ORDER)
+
+
+async def _send_large() -> None:
+    await length.kiq(DOCUMENT)
+
+
 async def _trip() -> None:
     await (await empty.kiq()).wait_result(check_interval=0.001, timeout=30)
 
 
 CALLS = {
-    "order": lambda: order.kicker().with_labels(**HEADERS).kiq(ORDER),
-    "large": lambda: length.kiq(DOCUMENT),
+    "order": _send_order,
+    "large": _send_large,
     "empty": empty.kiq,
     "trip": _trip,
 }
