@@ -4,6 +4,7 @@ An application imports only the modules that it needs, so each may depend on the
 read in any order.
 
 - `flask.py`, `starlette.py` and others integrate web frameworks.
+- `depends.py` gives tasks the dependencies of a FastAPI app.
 - `opentelemetry.py` and `sentry.py` report traces and errors.
 - `pydantic_ai.py` makes the requests and tool calls of an agent durable steps.
 - `alembic.py` has a filter that keeps Alembic from dropping Celeriac's tables.

@@ -25,6 +25,7 @@ KINDS = [
     "coroutine",
     "retrying",
     "decorated",
+    "injected",
     "enclosed",
     "enclosed_coroutine",
     "awaited",

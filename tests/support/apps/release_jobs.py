@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 
 from celeriac import Celeriac, Task, durable
+from celeriac.contrib.depends import inject
 
 app = Celeriac("release_jobs", task_track_started=True)
 app.conf.task_unfit_wait_s = float(os.environ.get("UNFIT_WAIT_S", "3600"))
@@ -90,6 +91,7 @@ if os.environ.get("RELEASE") == "new":
 define("coroutine", greet_later)
 define("retrying", greet, autoretry_for=(Exception,))
 define("decorated", decorated(greet))
+define("injected", inject(greet))
 define("enclosed", greet, Enclosing)
 define("enclosed_coroutine", greet_later, Enclosing)
 define("awaited", greet_later, Awaiting, autoretry_for=(Exception,))

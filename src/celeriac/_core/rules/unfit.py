@@ -33,8 +33,9 @@ def _is_refusal(body: Callable[..., Any], error: TypeError) -> bool:
         return False
     if frames[-1].f_globals is vars(inspect):  # a decorator has used `Signature.bind`, whose errors name no function
         signature = frames[-1].f_locals.get("self")
-        return isinstance(signature, inspect.Signature) and [*signature.parameters] == [
-            *signature_of(function).parameters
-        ]
+        if not isinstance(signature, inspect.Signature):
+            return False
+        is_declared_by_decorator = signature is getattr(body, "__signature__", None)
+        return is_declared_by_decorator or [*signature.parameters] == [*signature_of(function).parameters]
     text = error.args[0] if error.args else None
     return isinstance(text, str) and text.startswith(f"{function.__qualname__}() ")
