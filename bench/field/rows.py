@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
-from bench.ordinary.measure import Shares, System
+from bench.ordinary.measure import System, Usage
 from bench.processes import anonymous_pss_mb
 from bench.redis_server import BenchError
 
@@ -25,6 +25,15 @@ _ARRIVALS, _ARRIVAL_GAP_S = 20, 0.1
 _KILLED_TASKS = 8
 _RECOVERY_S = 380
 """The slowest system that recovers by itself takes a little over five minutes."""
+
+
+class Shares(NamedTuple):
+    """The CPU time of a system's parts. `busiest` is that of the worker's process that has used the most."""
+
+    client: float
+    workers: float
+    servers: float
+    busiest: float
 
 
 class Figures(NamedTuple):
@@ -47,9 +56,15 @@ _task_cpu_s: dict[System, dict[str, float]] = {}
 """What a task has cost each system in its last backlog."""
 
 
-def _cost(before: Shares, after: Shares, count: float, clock_s: float | None, unit: float = _US) -> Figures:
+def _cost(before: Usage, after: Usage, count: float, clock_s: float | None, unit: float = _US) -> Figures:
     """Return the figures for one of `count` units of work."""
-    shares = Shares(*((end - start) / count * unit for start, end in zip(before, after, strict=True)))
+    scale = unit / count
+    shares = Shares(
+        client=(after.client - before.client) * scale,
+        workers=(after.workers - before.workers) * scale,
+        servers=(after.servers - before.servers) * scale,
+        busiest=max(used_s - before.processes.get(pid, 0) for pid, used_s in after.processes.items()) * scale,
+    )
     clock = None if clock_s is None else clock_s * unit
     return Figures(shares.client + shares.workers + shares.servers, clock, shares)
 
@@ -79,16 +94,16 @@ def _send_and_run(system: System, task: str, count: int) -> tuple[Figures, Figur
     """Send a backlog to a paused worker, and let it run. Return the figures of both halves."""
     goal = system.counter.total() + count
     with system.paused():
-        before = system.shares()
+        before = system.usage()
         (send_s,) = system.call(f"fill {task}", 1, count)
-        sent, began = system.shares(), time.perf_counter()
+        sent, began = system.usage(), time.perf_counter()
 
     system.wait_for(goal)
     run_s = time.perf_counter() - began
     system.wait_until_idle()
 
     sending = _cost(before, sent, count, send_s / count)
-    running = _cost(sent, system.shares(), count, run_s / count)
+    running = _cost(sent, system.usage(), count, run_s / count)
     _task_cpu_s.setdefault(system, {})[task] = (sending.value + running.value) / _US
     return sending, running
 
@@ -121,9 +136,9 @@ def _single_sends(call: str, row: str) -> Callable[..., Cells]:
         goal = system.counter.total() + warm_ups + _SENDS
         with system.paused():
             system.call(call, warm_ups)
-            before = system.shares()
+            before = system.usage()
             clock_s = statistics.median(system.call(call, _SENDS))
-            figures = _cost(before, system.shares(), _SENDS, clock_s)
+            figures = _cost(before, system.usage(), _SENDS, clock_s)
 
         system.wait_for(goal)
         system.wait_until_idle()
@@ -136,12 +151,12 @@ def _round_trips(system: System) -> dict[str, Figures]:
     call = "trip empty_result" if "trip empty_result" in system.calls else "trip empty"
     system.call(call, 3)
 
-    before = system.shares()
+    before = system.usage()
     seconds = system.call(call, 10)
     is_quick = sum(seconds) < 0.2
     if is_quick:
         seconds += system.call(call, 40)
-    return {"Round trip": _cost(before, system.shares(), len(seconds), statistics.median(seconds))}
+    return {"Round trip": _cost(before, system.usage(), len(seconds), statistics.median(seconds))}
 
 
 def _memory(system: System) -> dict[str, Figures]:
@@ -162,8 +177,7 @@ def _start(system: System) -> dict[str, Figures]:
 
     system.note_processes()
     system.wait_until_idle()
-    system.note_processes()
-    return {"Worker's start, ms": Figures(system.shares().workers * _MS, clock_s * _MS)}
+    return {"Worker's start, ms": Figures(system.usage().workers * _MS, clock_s * _MS)}
 
 
 def _help(system: System) -> dict[str, Figures]:
@@ -179,14 +193,14 @@ def _help(system: System) -> dict[str, Figures]:
 
 def _idle(systems: Systems) -> Cells:
     """Watch all systems at the same time, which they can share because they are idle."""
-    before = {title: system.shares() for title, system in systems.items() if system.calls}
+    before = {title: system.usage() for title, system in systems.items() if system.calls}
     began = time.perf_counter()
     time.sleep(_IDLE_S)
 
-    after = {title: systems[title].shares() for title in before}
+    after = {title: systems[title].usage() for title in before}
     watched_s = time.perf_counter() - began
-    for title, shares in before.items():
-        yield "Idle second, ms", title, _cost(shares, after[title], watched_s, None, _MS)
+    for title, usage in before.items():
+        yield "Idle second, ms", title, _cost(usage, after[title], watched_s, None, _MS)
 
 
 def _arrivals(systems: Systems) -> Cells:
@@ -194,7 +208,7 @@ def _arrivals(systems: Systems) -> Cells:
     for task, row in (("stamp", "A task alone"), ("stamp_result", "A task alone, with a result")):
         able = {title: system for title, system in systems.items() if f"paced {task}" in system.calls}
         goals = {title: system.counter.total() + _ARRIVALS for title, system in able.items()}
-        before = {title: system.shares() for title, system in able.items()}
+        before = {title: system.usage() for title, system in able.items()}
 
         first_at = time.monotonic() + 0.02
         for place, system in enumerate(able.values()):
@@ -207,7 +221,7 @@ def _arrivals(systems: Systems) -> Cells:
 
         for title, system in able.items():
             clock_s = statistics.median(_take_notes(system))
-            yield row, title, _cost(before[title], system.shares(), _ARRIVALS, clock_s)
+            yield row, title, _cost(before[title], system.usage(), _ARRIVALS, clock_s)
 
 
 def _recovery(systems: Systems) -> Cells:

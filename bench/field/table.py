@@ -6,8 +6,7 @@ import statistics
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from bench.field.rows import Figures
-from bench.ordinary.measure import Shares
+from bench.field.rows import Figures, Shares
 
 
 class Columns(NamedTuple):

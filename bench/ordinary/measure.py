@@ -62,13 +62,13 @@ class Cost(NamedTuple):
     cpu: float
 
 
-class Shares(NamedTuple):
-    """The CPU time of a system's parts. `busiest` is that of the one process of the workers that has used the most."""
+class Usage(NamedTuple):
+    """The CPU seconds of a system's parts so far. `processes` has those of each process of the workers, by its id."""
 
     client: float
     workers: float
     servers: float
-    busiest: float
+    processes: Mapping[int, float]
 
 
 def _writer_lock(database: Path) -> Path:
@@ -199,13 +199,13 @@ class System:
         """Return the CPU time of the client, the workers and the servers so far."""
         return cpu_s(self.client.pid) + self.workers_cpu_s() + sum(map(tree_cpu_s, self.servers))
 
-    def shares(self) -> Shares:
-        """Return the CPU seconds of each part so far. The workers' share includes children that have ended."""
-        return Shares(
+    def usage(self) -> Usage:
+        """Return the CPU seconds of each part so far. Those of the workers include children that have ended."""
+        return Usage(
             client=cpu_s(self.client.pid),
             workers=sum(tree_cpu_s(worker.pid) for worker in self._workers),
             servers=sum(map(tree_cpu_s, self.servers)),
-            busiest=max(map(cpu_s, self._pids), default=0.0),
+            processes={pid: cpu_s(pid) for pid in self._pids},
         )
 
     def wait_until_idle(self) -> None:
