@@ -8,13 +8,13 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from itertools import groupby
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace
 
 from celeriac._core.limits.lanes import SUBLANE_HEADER, SUBLANE_MAX, lane_weights, lane_within
-from celeriac._core.model.message import Bury, Delivery, Message, Requeue, Settlement
+from celeriac._core.model.message import Bury, Delivery, Message, Priority, Requeue, Settlement
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import ids_of
 from celeriac_conformance.broker.lanes import LaneTestBase
@@ -233,7 +233,7 @@ class BrokerShareTests(LaneTestBase):
         urgencies = [self.lanes.urgency_of(each.message.priority) for each in self.claimed(8, limit=1)]
         assert urgencies == sorted(urgencies, reverse=True)
         assert self.lanes.urgency_of("high") > self.lanes.urgency_of(None) > self.lanes.urgency_of("low")
-        assert self.lanes.urgency_of("unknown") == self.lanes.urgency_of(None)
+        assert self.lanes.urgency_of(cast("Priority", "unknown")) == self.lanes.urgency_of(None)
 
     def test_a_skip_up_to_a_priority_lets_higher_ones_through(self) -> None:
         self.needs(self.facts.priorities > 1, "has no priorities")
@@ -259,7 +259,7 @@ class BrokerShareTests(LaneTestBase):
         self.lanes.skip_lanes(names)
         self.only()
 
-        steps: list[tuple[Any, list[str]]] = [(None, ["a2"]), ("high", []), ("low", ["a1"])]
+        steps: list[tuple[Priority, list[str]]] = [(None, ["a2"]), ("high", []), ("low", ["a1"])]
         for priority, expected in steps:
             if is_reopened:
                 self.lanes.reopen_lanes(names)
