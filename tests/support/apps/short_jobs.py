@@ -24,14 +24,27 @@ def process_name() -> str:
 
 
 @app.task(ignore_result=True)
-def step(number: int, action: str = "") -> None:
+def step(number: int, action: str = "") -> int:
     with Path("runs").open("a") as runs:
         runs.write(f"{number} {process_name()}\n")
-    if not action or Path("acted").exists():
-        return
+    if action and not Path("acted").exists():
+        act(number, action)
+    return number
+
+
+def act(number: int, action: str) -> None:
     Path("acted").touch()
     if action == "crash":
         os.kill(os.getpid(), signal.SIGKILL)
+    elif action == "exit":
+        os._exit(1)
+    elif action == "segfault":
+        ctypes.string_at(0)
+    elif action == "get":
+        assert app.AsyncResult(f"step-{number - 1}").get(disable_sync_subtasks=False) == number - 1
+    elif action == "poll":
+        while not app.AsyncResult(f"step-{number - 1}").ready():
+            time.sleep(0.01)
     elif action == "fork":
         if pid := os.fork():
             os.waitpid(pid, 0)

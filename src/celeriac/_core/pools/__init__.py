@@ -23,8 +23,8 @@ What a crash has interrupted
 A child that is killed cannot report what it was doing. Each child therefore records its running tasks in shared memory,
 the slot table (`slot_table.py`), where the node reads which tasks a crash has interrupted.
 
-In the solo and prefork pools, short successes of one task without a result share one report for up to 4 ms. They are
-noted in the slot table meanwhile, so the crash of a child repeats none of them.
+In the solo and prefork pools, short successes of one task share one report for up to 4 ms, unless their results are
+large. They are noted in the slot table meanwhile, with their results, so the crash of a child repeats none of them.
 
 Inspecting a running task
 -------------------------

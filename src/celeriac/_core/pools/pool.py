@@ -44,7 +44,7 @@ from celeriac._core.model.runs.inspection import TaskStack
 from celeriac._core.model.states import SUCCESS
 from celeriac._core.pools.hosts import SOFT_SIGNAL
 from celeriac._core.pools.inspection import InspectedChild
-from celeriac._core.pools.slot_table import SUCCESS_RECORDS, SlotTable
+from celeriac._core.pools.slot_table import EXTRA_RECORDS, SlotTable
 from celeriac._core.pools.spawner import ABANDON, SHUTDOWN_SIGNAL, Exited, Spawned, Spawner
 from celeriac._core.system.signals import Signals, signal_number
 from celeriac._core.wire.ipc import (
@@ -57,7 +57,9 @@ from celeriac._core.wire.ipc import (
     JobsFrame,
     RecallFrame,
     ResizeFrame,
+    Successes,
     SuccessesFrame,
+    decode_records,
     pack,
 )
 
@@ -70,7 +72,7 @@ _ISOLATED_RECORDS = 8
 def records_of(pool: PoolPolicy) -> int:
     """Return the number of slot table records that one child of a pool needs."""
     if pool.by_signal:
-        return 1 + SUCCESS_RECORDS
+        return 1 + EXTRA_RECORDS
     return pool.slots + extra_slots_max(pool.name, pool.slots, _EXTRA_MIN)
 
 
@@ -170,7 +172,7 @@ class _ChildSlots:
 
         self.collected: set[int] = set()
         """The successes that were taken from the slot table, and whose frame has not arrived."""
-        self.last_sent: Mapping[int, float] = {}
+        self.last_sent: Successes = {}
         """The successes of the latest frame, which the slot table and the next frame may repeat."""
         self.seen = [0] * self.count
         """The job of each slot that was last reported as started."""
@@ -185,9 +187,9 @@ class _ChildSlots:
         expanded: list[FromChild] = []
         for frame in frames:
             if isinstance(frame, SuccessesFrame):
-                expanded += self._unreported(frame.runtimes_s)
-                self.collected.difference_update(frame.runtimes_s)
-                self.last_sent = frame.runtimes_s
+                expanded += self._unreported(frame.successes)
+                self.collected.difference_update(frame.successes)
+                self.last_sent = frame.successes
             else:
                 expanded.append(frame)
         return expanded
@@ -196,15 +198,14 @@ class _ChildSlots:
         """Return the successes in the slot table that were not reported before."""
         if not self.by_signal:
             return []
-        runtimes_s = slot_table.successes(self.first)
-        frames = self._unreported(runtimes_s)
+        frames = self._unreported(slot_table.successes(self.first))
         self.collected.update(frame.seq for frame in frames)
         return frames
 
-    def _unreported(self, runtimes_s: Mapping[int, float]) -> list[DoneFrame]:
+    def _unreported(self, successes: Successes) -> list[DoneFrame]:
         return [
-            DoneFrame(seq, SUCCESS, ACK, runtime_s)
-            for seq, runtime_s in runtimes_s.items()
+            DoneFrame(seq, SUCCESS, ACK, runtime_s, decode_records(result) if result else ())
+            for seq, (runtime_s, result) in successes.items()
             if seq not in self.collected and seq not in self.last_sent
         ]
 
@@ -501,7 +502,7 @@ class HostedPool:
         records = range(child_slots.first, child_slots.first + child_slots.count)
         started_at = dict(map(self._slot_table.running, records))
         exceeded_seq, growth_bytes = self._slot_table.excess(child_slots.first) if child_slots.pool.kills else (0, 0)
-        self._slot_table.wipe(child_slots.first, child_slots.count)
+        self._slot_table.wipe(child_slots.first, len(child_slots.records))
         self._free[child_slots.pool.name, child_slots.alone].append(child_slots.records)
         self._limit_recycling(child_slots.pool.name)
 

@@ -12,10 +12,10 @@ the cost, so there is a faster way for plain jobs (`celeriac._core.engine.plain`
 plain jobs of the same task are queued, the host runs these as a *series*, which lasts a few milliseconds:
 
 - The task's options are read once for the whole series.
-- Short successes that need only an acknowledgement, because they have no result to store, are held back and sent
-  together in one `SuccessesFrame`.
-- Until that frame is sent, those successes are noted in the slot table. The node finds them there if the next job is
-  slow or ends the process, so they are neither delayed for long nor run again.
+- Short successes that have nothing to report but a small result are held back, and sent together in one
+  `SuccessesFrame`.
+- Until that frame is sent, those successes are noted in the slot table, with their results. The node finds them there
+  if the next job is slow or ends the process, so they are neither delayed for long nor run again.
 """
 
 from __future__ import annotations
@@ -28,7 +28,6 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import islice
-from math import inf
 from typing import NamedTuple
 
 from celeriac._core.engine.settle import ACK
@@ -47,7 +46,7 @@ from celeriac._core.pools.hosts import (
     remove_jobs,
 )
 from celeriac._core.pools.meters import SHORT_S, ProcessMeter
-from celeriac._core.pools.slot_table import SUCCESSES_MAX, SlotTable
+from celeriac._core.pools.slot_table import SlotTable
 from celeriac._core.pools.variables import JobContexts
 from celeriac._core.system.channels import RECEIVE_NOW, SIGNAL_CHECK_MS, poller_of
 from celeriac._core.wire.ipc import (
@@ -62,8 +61,10 @@ from celeriac._core.wire.ipc import (
     RecordFrame,
     ResumedFrame,
     ReturnedFrame,
+    Successes,
     SuccessesFrame,
     WaitingFrame,
+    encode_records,
     pack,
 )
 
@@ -71,6 +72,9 @@ _PART_WAIT_S = 1.0
 """How long the return of jobs waits for the outcome that carries a chord result (see `PreforkHost.defer_count`)."""
 _SERIES_S = 0.004
 """A series starts no further job once this time has passed since the start of the job before the series."""
+_SERIES_JOBS_MAX = 96
+_HELD_RESULT_BYTES_MAX = 1024
+"""To copy a larger result to the slot table would cost more than to send it."""
 
 
 class SlotRef(NamedTuple):
@@ -105,8 +109,10 @@ class PreforkHost:
         self._waiting: deque[JobFrame] = deque()
         self._lock = threading.Lock()
         self._send_lock = threading.Lock()
-        self._unsent_successes: dict[int, float] = {}
-        """The run times of the unsent successes, by job number. Only `serve` changes it, between jobs."""
+        self._unsent_successes: Successes = {}
+        """The held successes. Only `serve` changes it, between jobs."""
+        self._kept_seq = 0
+        """The number of the last job for which `keep` has sent a record."""
 
         self._is_awaiting_jobs = False
         """Whether `serve` waits for the data socket. The control thread must not read it then, or `serve` would sleep on."""
@@ -232,7 +238,7 @@ class PreforkHost:
     def _run_series(self, task: str, until: float) -> bool:
         """Run the next jobs of `task`, until a monotonic time. Return whether the child must exit afterwards.
 
-        A short success with nothing else to report is only noted in the slot table and held back. Any other outcome
+        A short success with at most a small result is only noted in the slot table and held back. Any other outcome
         is sent at once, after the held ones.
         """
         jobs = self._peek_series(task)
@@ -243,7 +249,6 @@ class PreforkHost:
         slot_table = self._slot_table
         record = self._record
         waiting = self._waiting
-        unsent_successes = self._unsent_successes
 
         for job in jobs:
             started_at = time.monotonic()
@@ -260,17 +265,16 @@ class PreforkHost:
             result = perform(job)
             self._seq = 0
 
-            if isinstance(result, float):  # a success that needs only its acknowledgement
-                runtime_s = result
-            else:
-                runtime_s = self._bare_runtime_s(result)  # pyright: ignore[reportArgumentType] - it is never an int
-            if runtime_s < SHORT_S and not self._waits.depths:
-                slot_table.note_success(record, len(unsent_successes), seq, runtime_s)
-                unsent_successes[seq] = runtime_s
+            if isinstance(result, JobResult):
+                if self._may_hold(seq, result):
+                    encoded = encode_records(result.records) if result.records else b""
+                    if self._hold(seq, result.runtime_s, encoded):
+                        continue
+            elif self._hold(seq, result, b""):  # a success that needs only its acknowledgement
                 continue
+            else:
+                result = JobResult(SUCCESS, ACK, result)
 
-            if not isinstance(result, JobResult):
-                result = JobResult(SUCCESS, ACK, runtime_s)
             if self._report(job, result):
                 return True
 
@@ -283,7 +287,7 @@ class PreforkHost:
         The last one is left out, so that it runs in the ordinary way. A held success has no outcome of its own, so the
         CPU time and the memory that the series has used are reported with the outcome of that last job.
         """
-        jobs_max = self._limits.unchecked_jobs(self._count, SUCCESSES_MAX)
+        jobs_max = self._limits.unchecked_jobs(self._count, _SERIES_JOBS_MAX)
         jobs: list[JobFrame] = []
         with self._lock:
             for job in islice(self._waiting, jobs_max + 1):
@@ -292,14 +296,29 @@ class PreforkHost:
                 jobs.append(job)
         return jobs[:-1]
 
-    def _bare_runtime_s(self, result: JobResult) -> float:
-        """Return the run time of a success if that is all that the node needs, and otherwise infinity."""
-        has_more = result.records or result.follow_ups or result.summary or result.retires or result.split is not None
-        if has_more:
-            return inf
-        if result.state != SUCCESS or os.getpid() != self._pid:
-            return inf
-        return result.runtime_s
+    def _may_hold(self, seq: int, result: JobResult) -> bool:
+        """Return whether an outcome is a success of which the node needs only the run time and a small result."""
+        has_more = result.follow_ups or result.summary or result.retires or result.split is not None
+        if has_more or result.state != SUCCESS:
+            return False
+        for record in result.records:
+            if len(record.payload) > _HELD_RESULT_BYTES_MAX:
+                return False
+
+        # The node could find the result in the slot table before it reads the job's STARTED from the socket, and would
+        # then store that last.
+        if seq == self._kept_seq:
+            return False
+        return os.getpid() == self._pid  # a process that the task has forked shares the slot table
+
+    def _hold(self, seq: int, runtime_s: float, encoded_records: bytes) -> bool:
+        """Hold a success back if it was short and the slot table has room for it. Return whether it is held."""
+        if runtime_s >= SHORT_S or self._waits.depths:
+            return False
+        if not self._slot_table.note_success(self._record, seq, runtime_s, encoded_records):
+            return False
+        self._unsent_successes[seq] = runtime_s, encoded_records
+        return True
 
     def _report(self, job: JobFrame, result: JobResult) -> bool:
         """Send the outcome of a job. Return whether the child must exit."""
@@ -367,6 +386,7 @@ class PreforkHost:
 
     def keep(self, record: Record) -> None:
         """Ask the node to write this record immediately."""
+        self._kept_seq = self._seq
         self._send(RecordFrame(record))
 
     def _send(self, frame: FromChild) -> None:

@@ -29,19 +29,33 @@ word  meaning
 The slots of one child have consecutive records. No lock is needed, because aligned 8-byte stores are atomic on
 supported machines. Word 0 is written last, so a reader that sees it set also sees the others.
 
-A child with a single slot may hold back the reports of very short successes, to send several at once
-(`celeriac._core.pools.prefork`). So that a crash does not lose them, it notes them in the `SUCCESS_RECORDS` records
-that follow its own. In each of those, words 1 to 6 are three pairs of a job number and a run time in seconds, and word
-0 stays 0. Word 7 of the first of them is the number of pairs in use.
+A child with a single slot has `EXTRA_RECORDS` further records after its own. Word 0 of each stays 0, because a broker
+takes it for the key of a running message. The first of them has these words:
 
-Word 7 of the next five records serves the memory limit (`celeriac._core.pools.memory_limits`). The child writes the
-number of the job that has a limit, and the two numbers of that job's baseline. The node writes the number of the job
-that has exceeded its limit, and that job's growth in bytes.
+====  ==========================================================================
+word  meaning
+====  ==========================================================================
+1     the number of records that held successes occupy
+2     how often the child has sent its held successes
+3     the number of the job that has a memory limit
+4, 5  the two numbers of that job's baseline (`celeriac._core.pools.memory_limits`)
+6, 7  written by the node: the job that has exceeded its limit, and its growth in bytes
+====  ==========================================================================
+
+The others have the *held successes*: those of very short jobs, whose reports the child holds back to send several at
+once (`celeriac._core.pools.prefork`). They are noted here so that a crash or a slow job cannot keep them from the node.
+Each has a record whose words 1 to 3 are the job's number, its run time in seconds, and the size of its encoded result.
+That result follows in words 1 to 7 of as many records as it needs.
+
+A success counts only once the number of occupied records includes it, and that word is written last. A child that dies
+while it notes a success therefore leaves the earlier ones whole.
 """
 
 from __future__ import annotations
 
 import mmap
+from functools import cache
+from struct import Struct
 
 RECORD_BYTES = 64
 _WORDS = RECORD_BYTES // 8
@@ -54,16 +68,29 @@ _STOPPING = 5
 _REQUEST = 6
 _RECORD_COUNT = 7
 
-SUCCESS_RECORDS = 16
+_SUCCESS_RECORDS = 128
+"""Room for about twenty results. The table has this for every child that a worker could have, and may be on disk."""
+EXTRA_RECORDS = 1 + _SUCCESS_RECORDS
 # These positions count from the start of the slot's own record.
-_SUCCESS_COUNT = _WORDS + 7
-_SUCCESS_PAIRS = tuple(record * _WORDS + word for record in range(1, SUCCESS_RECORDS + 1) for word in (1, 3, 5))
-SUCCESSES_MAX = len(_SUCCESS_PAIRS)
-_LIMITED_SEQ = 2 * _WORDS + 7
-_BASE_BYTES = 3 * _WORDS + 7
-_BASE_PID = 4 * _WORDS + 7
-_EXCEEDED_SEQ = 5 * _WORDS + 7
-_EXCEEDED_BYTES = 6 * _WORDS + 7
+_HELD_RECORDS = _WORDS + 1
+_SENDS = _WORDS + 2
+_LIMITED_SEQ = _WORDS + 3
+_BASE_BYTES = _WORDS + 4
+_BASE_PID = _WORDS + 5
+_EXCEEDED_SEQ = _WORDS + 6
+_EXCEEDED_BYTES = _WORDS + 7
+_FIRST_SUCCESS_RECORD = 2
+
+_SUCCESS = Struct("8xQdQ32x")
+_PIECE_BYTES = RECORD_BYTES - 8
+"""How much of a result one record holds."""
+
+
+@cache
+def _layouts(pieces: int) -> tuple[Struct, Struct]:
+    """Return the format that cuts a result into so many pieces, and that of a success's records with those pieces."""
+    piece = f"{_PIECE_BYTES}s"
+    return Struct(piece * pieces), Struct(_SUCCESS.format + f"8x{piece}" * pieces)
 
 
 class SlotTable:
@@ -103,26 +130,50 @@ class SlotTable:
         words[offset + _SEQ] = 0
         words[offset + _STOP_SEQ] = 0
 
-    def note_success(self, record: int, index: int, seq: int, runtime_s: float) -> None:
-        """Record an unsent success of a single-slot child, after `index` earlier ones."""
+    def note_success(self, record: int, seq: int, runtime_s: float, result: bytes) -> bool:
+        """Add a held success of a single-slot child, with its encoded result. Return False if there is no room."""
         offset = record * _WORDS
-        pair = offset + _SUCCESS_PAIRS[index]
-        self._floats[pair + 1] = runtime_s
-        self._words[pair] = seq
-        self._words[offset + _SUCCESS_COUNT] = index + 1
+        held_records = self._words[offset + _HELD_RECORDS]
+        pieces = (len(result) + _PIECE_BYTES - 1) // _PIECE_BYTES
+        now_held_records = held_records + 1 + pieces
+        if now_held_records > _SUCCESS_RECORDS:
+            return False
+
+        start = (record + _FIRST_SUCCESS_RECORD + held_records) * RECORD_BYTES
+        if result:
+            cutter, layout = _layouts(pieces)
+            cut_result = cutter.unpack(result.ljust(cutter.size))
+            layout.pack_into(self._memory, start, seq, runtime_s, len(result), *cut_result)
+        else:
+            _SUCCESS.pack_into(self._memory, start, seq, runtime_s, 0)
+        self._words[offset + _HELD_RECORDS] = now_held_records
+        return True
 
     def clear_successes(self, record: int) -> None:
-        """Record that a single-slot child has sent its successes."""
-        self._words[record * _WORDS + _SUCCESS_COUNT] = 0
-
-    def successes(self, record: int) -> dict[int, float]:
-        """Return the run times of a single-slot child's unsent successes, by job number.
-
-        The child may send and replace them meanwhile, but it never writes the number of a job that has not succeeded.
-        """
+        """Record that a single-slot child has sent its held successes."""
         offset = record * _WORDS
-        pairs = _SUCCESS_PAIRS[: self._words[offset + _SUCCESS_COUNT]]
-        return {self._words[offset + pair]: self._floats[offset + pair + 1] for pair in pairs}
+        self._words[offset + _HELD_RECORDS] = 0
+        self._words[offset + _SENDS] += 1
+
+    def successes(self, record: int) -> dict[int, tuple[float, bytes]]:
+        """Return the run time and the encoded result of each held success of a single-slot child, by job number."""
+        offset = record * _WORDS
+        start = (record + _FIRST_SUCCESS_RECORD) * RECORD_BYTES
+        sends = self._words[offset + _SENDS]
+        data = self._memory[start : start + self._words[offset + _HELD_RECORDS] * RECORD_BYTES]
+        if self._words[offset + _SENDS] != sends:
+            # The child may have overwritten them during the copy, but it has sent them first.
+            return {}
+
+        successes: dict[int, tuple[float, bytes]] = {}
+        records = (data[at : at + RECORD_BYTES] for at in range(0, len(data), RECORD_BYTES))
+        for head in records:
+            seq, runtime_s, result_bytes = _SUCCESS.unpack(head)
+            result = b""
+            while len(result) < result_bytes:
+                result += next(records)[-_PIECE_BYTES:]
+            successes[seq] = runtime_s, result[:result_bytes]
+        return successes
 
     def begin_limited(self, record: int, seq: int, baseline: tuple[int, int]) -> None:
         """Record that a single-slot child starts a job with a memory limit."""

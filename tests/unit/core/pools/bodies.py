@@ -59,6 +59,18 @@ async def note_async(number: int) -> int:
     return number
 
 
+@app.task(name="fill")
+def fill(number: int, size: int) -> list[Any]:
+    board[number] += 1
+    return [number, "x" * size]
+
+
+@app.task(name="tracked", track_started=True)
+def tracked(number: int) -> int:
+    board[number] += 1
+    return number
+
+
 @app.task(name="hold_sync")
 def hold_sync(number: int) -> int:
     """Until the test says go; may be broken into at any time."""

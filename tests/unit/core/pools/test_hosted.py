@@ -9,14 +9,15 @@ import selectors
 import signal
 import socket
 import time
+from itertools import takewhile
 
 import pytest
 
 from celeriac._core.model.calls.policy import ISOLATED_CHILDREN_MAX, PoolPolicy
-from celeriac._core.model.message import Ack, Message
+from celeriac._core.model.message import Ack, Message, Record
 from celeriac._core.pools.hosts import SOFT_SIGNAL
 from celeriac._core.pools.pool import ChildInfo, HostedPool, records_needed, records_of
-from celeriac._core.pools.slot_table import RECORD_BYTES, SUCCESS_RECORDS, SUCCESSES_MAX, SlotTable
+from celeriac._core.pools.slot_table import EXTRA_RECORDS, RECORD_BYTES, SlotTable
 from celeriac._core.pools.spawner import Exited, Spawned
 from celeriac._core.wire import ipc
 from celeriac._core.wire.ipc import DoneFrame, FrameReader, InterruptFrame, JobFrame, RecallFrame, SuccessesFrame, pack
@@ -87,7 +88,7 @@ def test_each_child_has_its_own_slot_table_records(made):
     assert [number for number, _, _ in spawner.spawned] == list(range(len(kinds)))
     assigned = [marks.assigned(first) for _, _, first in spawner.spawned]
     taken = [
-        set(range(own.start, own.stop + SUCCESS_RECORDS * (name == "prefork")))
+        set(range(own.start, own.stop + EXTRA_RECORDS * (name == "prefork")))
         for own, (name, _) in zip(assigned, kinds, strict=True)
     ]
     assert all(
@@ -132,33 +133,41 @@ def test_the_records_of_a_new_child_are_clean(made):
     assert marks.all_running(first, 8) == [0] * 8
 
 
-def test_a_held_success_is_reported_once_from_the_slot_table_or_a_frame(made):
+@pytest.mark.parametrize("has_results", [False, True])
+def test_a_held_success_is_reported_once_from_the_slot_table_or_a_frame(made, has_results):
     pool, spawner, marks, up = made
     pool.start(1, "prefork")
     up()
     number, _, first = spawner.spawned[0]
 
     def done(seq):
-        return DoneFrame(seq, "SUCCESS", Ack(), seq / 1000)
+        records = (Record(f"id-{seq}", "SUCCESS", b"\1" * seq),) if has_results else ()
+        return DoneFrame(seq, "SUCCESS", Ack(), seq / 1000, records)
+
+    def held(seq):
+        return seq / 1000, ipc.encode_records(done(seq).records) if has_results else b""
+
+    def note(seq):
+        return marks.note_success(first, seq, *held(seq))
 
     def send(*seqs):
-        up.data.sendall(pack(SuccessesFrame({seq: seq / 1000 for seq in seqs})))
+        up.data.sendall(pack(SuccessesFrame({seq: held(seq) for seq in seqs})))
         return pool.readable(1)
 
-    marks.note_success(first, 0, 5, 0.005)
+    note(5)
     pool.interrupt(1, 5, "soft", "SIGTERM")
     assert spawner.killed == []
     assert pool.newly_succeeded() == [(1, [done(5)])]
     assert pool.newly_succeeded() == []
-    marks.note_success(first, 1, 3, 0.003)
+    note(3)
     assert send(5, 3) == [done(3)]
     assert pool.newly_succeeded() == []
     assert send(5, 3, 9) == [done(9)]
-    last = range(10, 10 + SUCCESSES_MAX)
-    for index, seq in enumerate(last):
-        marks.note_success(first, index, seq, seq / 1000)
+    marks.clear_successes(first)
+    last = list(takewhile(note, range(10, 1000)))
     assert (pool.keys_running(0.0), pool.newly_started()) == ([], [])
     assert pool.gone(Exited(number, 0, "signal 9")).unread_frames == tuple(map(done, last))
+    assert len(last) > 20
     pool.start(2, "prefork")
     up()
     assert pool.newly_succeeded() == []
