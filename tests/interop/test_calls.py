@@ -24,6 +24,11 @@ def test_keywords_and_text_of_any_language_arrive_as_they_were_sent(client: Clie
     assert client.call("echo", 1, "zwei", kwargs=sent) == {"args": [1, "zwei"], "kwargs": sent}
 
 
+def test_nested_arguments_arrive_as_they_were_sent(client: Client) -> None:
+    sent = {"é": [2**70, 1e16, 1e-7, -0.0, "\x00\u2028🥕", {"": []}]}
+    assert client.call("echo", sent, [sent]) == {"args": [sent, [sent]], "kwargs": {}}
+
+
 def test_a_task_sent_by_its_name_is_run(client: Client) -> None:
     assert client.play("by_name", task="add", args=[4, 5]) == 9
 

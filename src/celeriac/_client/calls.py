@@ -156,7 +156,7 @@ def make_call(
         if may_have_lane:
             call = with_lane(app, policy, call, options, is_sent)
 
-        message = encode_call(call, serializer, resolved.protocol)
+        message = encode_call(call, serializer, resolved.protocol, allows_stubs=resolved.allows_stubs)
         if call.confirm_publish is not None and is_sent:
             message = _with_confirm_option(producer_for(app, options).facts(), message, call.confirm_publish)
     finally:
@@ -287,7 +287,8 @@ def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tupl
     return call, serializer
 
 
-def _too_large(call: Call, size_bytes: int, bytes_max: int) -> EncodeError:
+def too_large(call: Call, size_bytes: int, bytes_max: int) -> EncodeError:
+    """Return the error for a call whose body is over `task_body_bytes_max`."""
     contents = f"the arguments of {call.task}"
     advice = "store large data elsewhere and pass a reference"
     if call.chain or call.chord is not None:
@@ -309,7 +310,7 @@ def _ready_to_publish(
     """Check the size of a call's message, and add the options that apply after encoding."""
     bytes_max = resolved.send.body_bytes_max
     if bytes_max is not None and len(message.body) > bytes_max:
-        raise _too_large(call, len(message.body), bytes_max)
+        raise too_large(call, len(message.body), bytes_max)
     retries = resolved.retries
     if options and ("retry" in options or "retry_policy" in options):
         retries = publish_retries_for_call(options, retries)

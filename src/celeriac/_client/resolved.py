@@ -16,6 +16,7 @@ from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.ports import Serializer
 from celeriac._core.rules.prepare import SendDefaults
 from celeriac._core.wire.arguments import TaskModels
+from celeriac._core.wire.template import MessageTemplate
 
 
 class ResolvedOptions(Struct, frozen=True):
@@ -56,5 +57,9 @@ class ResolvedOptions(Struct, frozen=True):
     trail: bool = True
     protocol: int = 2
     """The message protocol version."""
+    allows_stubs: bool = False
+    """Whether a message may leave the texts of nested arguments to whoever shows them (`celeriac._core.wire.reprs`)."""
+    template: MessageTemplate | None = None
+    """Makes the message of a call without options, if `celeriac._client.plain_calls` allows that."""
     from_settings: Mapping[str, Any] = {}
     """The values of the task attributes that are not set explicitly."""

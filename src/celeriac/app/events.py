@@ -19,6 +19,7 @@ from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Bus
 from celeriac._core.model.runs.shield import shields
 from celeriac._core.model.times.logical_clock import LogicalClock
+from celeriac._core.wire.reprs import reprs_of
 from celeriac.events.dispatcher import BUFFER_LIMIT, Dispatcher
 from celeriac.events.messages import EVERYTHING, EXCHANGE
 from celeriac.events.receiver import Handler, Receiver
@@ -186,7 +187,7 @@ def _sent_fields(app: Celeriac, message: Message) -> dict[str, Any]:
     args = headers.get("argsrepr")
     kwargs = headers.get("kwargsrepr")
     if isinstance(args, str) and isinstance(kwargs, str):  # protocol 1 has neither
-        args, kwargs = masked_reprs(partial(hidden_of_known, app), message.task, args, kwargs)
+        args, kwargs = masked_reprs(partial(hidden_of_known, app), message.task, *reprs_of(message, args, kwargs))
 
     return {
         "uuid": message.id,

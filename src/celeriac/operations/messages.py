@@ -18,6 +18,7 @@ from celeriac._core.model.workflows.derived_ids import is_derived
 from celeriac._core.monitoring.history.steps import workflow_position_of
 from celeriac._core.monitoring.history.workflows import WorkflowPosition
 from celeriac._core.wire.protocol2 import decode_head, decode_request
+from celeriac._core.wire.reprs import with_reprs
 from celeriac.result.diagnosis import DATA_FORMATS, data_formats
 
 LISTED_MAX = 1_000_000
@@ -62,15 +63,16 @@ def listing_limit(limit: int | None) -> int:
 
 
 def head_of(message: Message) -> Head:
-    """Return the head of a message. Of a malformed one, return what helps to recognize it."""
+    """Return the head of a message, with the unmasked texts of its arguments. Of a malformed one, return what is legible."""
     try:
-        return decode_head(message, DATA_FORMATS)
+        head = decode_head(message, DATA_FORMATS)
     except CeleriacError:
         try:
             reprs = msgspec.json.decode(message.headers, type=_Reprs)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             reprs = _Reprs()
-        return Head(message.id, message.task, argsrepr=reprs.argsrepr or "", kwargsrepr=reprs.kwargsrepr or "")
+        head = Head(message.id, message.task, argsrepr=reprs.argsrepr or "", kwargsrepr=reprs.kwargsrepr or "")
+    return with_reprs(head, message)
 
 
 def request_of(message: Message, formats: frozenset[str]) -> RequestFields | None:

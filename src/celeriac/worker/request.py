@@ -13,9 +13,10 @@ from celeriac._core.model.message import Delivery, Head, history_of
 from celeriac._core.model.runs.context import Context, RunEnvironment, context_of
 from celeriac._core.model.runs.run import ExceptionInfo, Runnable
 from celeriac._core.wire.protocol2 import decode_request
+from celeriac._core.wire.reprs import has_stub
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.bootsteps.messages import ReceivedMessage
-from celeriac.worker.config import WorkerConfig
+from celeriac.worker.config import WorkerConfig, shown_head
 
 if TYPE_CHECKING:
     from celeriac.app.task import Task
@@ -55,6 +56,8 @@ class Request:
         self.root_id = head.root_id
         self.parent_id = head.parent_id
         self.group = head.group
+        if has_stub(head.argsrepr, head.kwargsrepr):
+            head = shown_head(config, self.app.tasks, head, message.message)
         self.argsrepr = head.argsrepr
         self.kwargsrepr = head.kwargsrepr
 
@@ -90,7 +93,10 @@ class Request:
     def request_dict(self) -> dict[str, Any]:
         """The message's headers, including custom ones, together with its arguments and delivery information."""
         names = ("id", "args", "kwargs", "hostname", "delivery_info", "reply_to", "correlation_id")
-        return {**self.message.headers, "task": self.type, **{name: getattr(self, name) for name in names}}
+        headers = dict(self.message.headers)
+        if self._fields is not None and has_stub(headers.get("argsrepr"), headers.get("kwargsrepr")):
+            headers.update(argsrepr=self._fields.argsrepr, kwargsrepr=self._fields.kwargsrepr)
+        return {**headers, "task": self.type, **{name: getattr(self, name) for name in names}}
 
     @property
     def _request_dict(self) -> dict[str, Any]:

@@ -277,3 +277,24 @@ def test_a_patch_of_the_base_class_sees_each_call(app, monkeypatch):
     task.delay_many([("ann", 1), ("bob", 2)])
 
     assert seen == [("ann", 1), ("bob", 2)]
+
+
+@pytest.mark.parametrize("feature", ["plain", "ignored", "priority", "time limit", "route"])
+def test_a_message_from_the_template_is_that_of_the_full_path(app, peek, feature):
+    options, settings = FEATURES[feature]
+    app.conf.update(settings)
+    task = app.task(ship, name="ship", **options)
+    assert task._celeriac.resolved().template is not None
+
+    # Any option leads to the full path, and this one changes nothing.
+    expected = [task.apply_async(args, kwargs, add_to_parent=True) for args, kwargs in zip(ARGS, KWARGS, strict=True)]
+    results = task.delay_many(ARGS, KWARGS)
+
+    assert described(results, peek(app)) == described(expected, peek(app))
+
+
+def test_a_body_over_the_limit_is_refused_also_from_the_template(app):
+    app.conf.task_body_bytes_max = 200
+
+    with pytest.raises(EncodeError, match=r"the arguments of ship are \d+ bytes .* task_body_bytes_max"):
+        app.task(ship, name="ship").delay_many([("ann", "x" * 200)])

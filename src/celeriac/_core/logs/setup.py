@@ -267,17 +267,12 @@ def write_info(logger: logging.Logger, action: str, *messages: str) -> bool:
     Returns:
         Whether the lines were written. After False, nothing was written, and the caller has to log them as usual.
     """
-    options = _installed.options
     handler = _only_own_handler()
-    if options is None or handler is None or not _passes_unseen(logger, action):
+    prefix = _prefix_without_record(handler, logger, action)
+    if handler is None or prefix is None:
         return False
-
-    formatter = handler.formatter
-    if type(formatter) is not ColorFormatter:
-        return False
-    prefix = formatter.info_prefix(options.process)
     lock = handler.lock
-    if prefix is None or lock is None or handler.stream is None:
+    if lock is None or handler.stream is None:
         return False
 
     with lock:
@@ -294,6 +289,20 @@ def write_info(logger: logging.Logger, action: str, *messages: str) -> bool:
         stream.write(text)
         stream.flush()
     return True
+
+
+def reads_info_records(logger: logging.Logger, action: str) -> bool:
+    """Return whether anything may read more of a line at level INFO than its text, so that `write_info` would decline."""
+    return logger.isEnabledFor(logging.INFO) and _prefix_without_record(_only_own_handler(), logger, action) is None
+
+
+def _prefix_without_record(handler: logging.Handler | None, logger: logging.Logger, action: str) -> str | None:
+    """Return what precedes a line at level INFO, or None if something needs its record."""
+    options = _installed.options
+    if options is None or handler is None or not _passes_unseen(logger, action):
+        return None
+    formatter = handler.formatter
+    return formatter.info_prefix(options.process) if type(formatter) is ColorFormatter else None
 
 
 def _only_own_handler() -> _Terminal | _LogFile | None:

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from celeriac._core.logs.setup import write_info
+from celeriac._core.logs.setup import reads_info_records, write_info
 from celeriac._core.model import states
 from celeriac._core.model.calls.call import RequestFields, RequestLabels
 from celeriac._core.model.marks.attempts import Cause
@@ -105,6 +105,16 @@ def task_received(*heads: Head) -> None:
         name = head.shadow or head.task
         data = {"id": head.id, "name": name, "args": head.argsrepr, "kwargs": head.kwargsrepr, "eta": None}
         _write(logging.INFO, "task.received", LOG_RECEIVED, data)
+
+
+def shows_received_arguments() -> bool:
+    """Return whether `task_received` needs the texts of the arguments, which the default line leaves out."""
+    return reads_info_records(received_logger, "task.received")
+
+
+def shows_succeeded_arguments() -> bool:
+    """Return the same for `task_succeeded`."""
+    return reads_info_records(logger, "task.succeeded")
 
 
 def task_revoked(head: Head, reason: str) -> None:

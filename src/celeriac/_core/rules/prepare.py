@@ -292,7 +292,7 @@ def _expires(expires: float | datetime | timedelta | str, now: float) -> datetim
         warnings.warn(
             f"expires={moment.isoformat()} is in the past: the task will be revoked instead of run",
             CeleriacWarning,
-            stacklevel=7,  # the caller of `apply_async`
+            stacklevel=8,  # the caller of `apply_async`
         )
     return moment
 

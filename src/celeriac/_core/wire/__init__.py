@@ -6,7 +6,8 @@ therefore Celery's, with additions that Celery ignores. This package converts be
 
 Read `protocol2.py` first, which encodes a call as a message. `envelope.py` wraps a message for a store that has no
 message properties, `records.py` encodes results, and `serialization/` has the serializers. `migrations.py` reads the
-records that earlier formats have stored.
+records that earlier formats have stored. `reprs.py` makes the texts of the arguments that a sender has left out, and
+`template.py` the messages of calls that differ only in their arguments.
 
 Terms
 -----

@@ -58,10 +58,17 @@ from celeriac._core.wire.headers import (
     parse_header_timestamp,
     parse_headers_lenient,
 )
-from celeriac._core.wire.saferepr import saferepr
+from celeriac._core.wire.reprs import args_text, has_stub, kwargs_text, reprs_of
 from celeriac._core.wire.serialization.compression import compress, decompress
 from celeriac._core.wire.serialization.encryption import ENCRYPTED
-from celeriac._core.wire.serialization.json import TYPE_MARK, decode, encode_bytes, encode_simple, encode_text
+from celeriac._core.wire.serialization.json import (
+    TYPE_MARK,
+    decode,
+    encode_arguments,
+    encode_bytes,
+    encode_simple,
+    encode_text,
+)
 from celeriac._core.wire.serialization.serializers import (
     ACCEPT_DEFAULT,
     BY_CONTENT_TYPE,
@@ -105,6 +112,7 @@ _RESERVED_HEADERS = frozenset({"task", "id", "compression"})
 _BODY_PARTS = ("args", "kwargs", "links")
 
 _LISTS = (tuple, list)
+_NESTED = frozenset({dict, list})
 _NO_LIMITS = (None, None)
 
 _Step = msgspec.defstruct("_Step", KEYS, gc=False)
@@ -114,13 +122,17 @@ _decode_open_fields = msgspec.json.Decoder(OpenHeaderFields).decode
 _decode_labels = msgspec.json.Decoder(RequestLabels).decode
 
 
-def encode_call(call: Call, serializer: Serializer | None = None, protocol: int = 2) -> Message:
+def encode_call(
+    call: Call, serializer: Serializer | None = None, protocol: int = 2, *, allows_stubs: bool = False
+) -> Message:
     """Encode a call as a message.
 
     Args:
         call: The call to encode.
         serializer: The serializer for `call.serializer`, if the caller has already looked it up.
         protocol: The message protocol. Celery 3 workers need 1.
+        allows_stubs: Whether the texts of nested arguments may be left to whoever shows them
+            (`celeriac._core.wire.reprs`). Otherwise a small message has the bytes that Celery would write.
 
     Raises:
         EncodeError: An argument cannot be serialized, or the serializer or compression is unknown.
@@ -136,14 +148,18 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
         return protocol1.encode_call(call, serializer)
 
     compression = None
+    has_stubs = False
     try:
-        body = _encode_json_body(call) if serializer is JSON else _encode_body(call, serializer)
+        if serializer is JSON:
+            body, has_stubs = _encode_json_body(call, allows_stubs)
+        else:
+            body = _encode_body(call, serializer)
     except EncodeError as exc:
         raise name_body_path(exc) from exc.__cause__
     if call.compression:
         body, compression = compress(body, call.compression)
 
-    headers = _encode_headers(call, compression)
+    headers = _encode_headers(call, compression, has_stubs)
     eta = call.eta
     return Message(
         call.id,  # positional, because more than 15 keywords make a call several times as slow
@@ -165,14 +181,14 @@ def encode_call(call: Call, serializer: Serializer | None = None, protocol: int 
     )
 
 
-def _encode_headers(call: Call, compression: str | None) -> bytes:
+def _encode_headers(call: Call, compression: str | None, has_stubs: bool) -> bytes:
     """Encode the standard and custom headers of a call. May raise `EncodeError`."""
     custom = call.headers
     headers = None
     fits_struct = not call.stamps and (not custom or STANDARD_HEADERS.isdisjoint(custom))
     if fits_struct:
         try:
-            headers = _encode_fields(_header_fields(call, compression))
+            headers = _encode_fields(_header_fields(call, compression, has_stubs))
             if custom:
                 is_text = {*map(type, custom), *map(type, custom.values())} == {str}
                 more = _encode_fields(custom) if is_text else encode_mapping("headers", custom)
@@ -191,15 +207,15 @@ def _encode_headers(call: Call, compression: str | None) -> bytes:
     return headers
 
 
-def _header_fields(call: Call, compression: str | None) -> HeaderFields:
+def _header_fields(call: Call, compression: str | None, has_stubs: bool = False) -> HeaderFields:
     eta = call.eta
     expires = call.expires
     argsrepr = call.argsrepr
     kwargsrepr = call.kwargsrepr
     if argsrepr is None:
-        argsrepr = saferepr(call.args) if call.args else "()"  # also for an empty list, as in Celery
+        argsrepr = args_text(call.args, has_stubs)
     if kwargsrepr is None:
-        kwargsrepr = "{}" if type(call.kwargs) is dict and not call.kwargs else saferepr(call.kwargs)
+        kwargsrepr = kwargs_text(call.kwargs, has_stubs)
 
     # In the order of the fields: Python passes more than 15 keywords in a dict, which makes this call 7 times as slow.
     return HeaderFields(
@@ -304,12 +320,15 @@ def _chain_links(chain: Sequence[Linked]) -> bytes | None:
     return data and b', {"callbacks": null, "errbacks": null, "chain": %b, "chord": null}]' % data
 
 
-def _encode_json_body(call: Call) -> bytes:
-    """Encode ``[args, kwargs, links]`` as JSON, reusing the encoding of links that are known."""
+def _encode_json_body(call: Call, allows_stubs: bool) -> tuple[bytes, bool]:
+    """Encode ``[args, kwargs, links]`` as JSON, reusing the encoding of links that are known.
+
+    Also return whether the headers get stubs, because the texts of the arguments can be made from this body.
+    """
     args = call.args
     kwargs = call.kwargs
     if type(args) not in _LISTS or type(kwargs) is not dict:
-        return _encode_body(call, JSON)
+        return _encode_body(call, JSON), False
 
     # `end` is the encoded end of the body, from the links on. It stays None if no shortcut applies to these links.
     end = None
@@ -320,19 +339,32 @@ def _encode_json_body(call: Call) -> bytes:
             end = _chain_links(call.chain)
 
     if end is None:
-        return encode_bytes((args, kwargs, links_of(call)))
+        return encode_bytes((args, kwargs, links_of(call))), False
 
-    if not args and not kwargs:
-        return b"[[], {}" + end
+    if allows_stubs:  # only a body without links and compression is sure to be small and readable
+        allows_stubs = end is NO_LINKS and not call.compression and call.argsrepr is None and call.kwargsrepr is None
+    return encode_json_arguments(args, kwargs, end, allows_stubs)
+
+
+def encode_json_arguments(
+    args: Sequence[Any], kwargs: dict[str, Any], end: bytes, allows_stubs: bool
+) -> tuple[bytes, bool]:
+    """Return a JSON body whose links are encoded in `end`, and whether its headers get stubs. May raise `EncodeError`."""
     if not kwargs:
         for argument in args:
             if type(argument) is not int or argument.bit_length() > 64:
                 break
         else:  # only integers, such as ids, which Python prints as JSON does
-            return b"[%r, {}%b" % (list(args), end)
+            return b"[%r, {}%b" % (list(args), end), False
 
+    # The text of flat arguments costs little, so their message stays as Celery writes it.
+    if allows_stubs and not _NESTED.isdisjoint(map(type, (*args, *kwargs.values()))):
+        data, has_stubs = encode_arguments(args, kwargs)
+    else:
+        data = encode_bytes((args, kwargs))
+        has_stubs = False
     # The links take the place of the closing bracket of ``[args, kwargs]``.
-    return b"".join((memoryview(encode_bytes((args, kwargs)))[:-1], end))
+    return b"".join((memoryview(data)[:-1], end)), has_stubs
 
 
 def _encode_body(call: Call, serializer: Serializer) -> bytes:
@@ -358,7 +390,7 @@ def name_body_path(error: EncodeError) -> EncodeError:
 def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> Head:
     """Decode the fields that a node needs. The body is decoded only for protocol 1, which has no headers.
 
-    Pickle bodies are never decoded here, regardless of `accept`.
+    Pickle bodies are never decoded here, regardless of `accept`. To show the arguments, pass the head to `with_reprs`.
 
     Raises:
         DecodeError: The message is malformed.
@@ -576,6 +608,10 @@ def _request(
 ) -> RequestFields:
     time_limit_s, soft_time_limit_s = fields.timelimit or _NO_LIMITS
     callbacks, errbacks, chain, chord = _checked_links(links)
+    argsrepr = fields.argsrepr or ""
+    kwargsrepr = fields.kwargsrepr or ""
+    if has_stub(argsrepr, kwargsrepr):
+        argsrepr, kwargsrepr = reprs_of(message, argsrepr, kwargsrepr)
 
     # In the order of the fields, because matching this many keywords would take as long as decoding the headers.
     return RequestFields(
@@ -598,8 +634,8 @@ def _request(
         fields.group,
         fields.group_index,
         fields.shadow,
-        fields.argsrepr or "",
-        fields.kwargsrepr or "",
+        argsrepr,
+        kwargsrepr,
         fields.origin or "",
         fields.ignore_result,
         fields.replaced_task_nesting or 0,

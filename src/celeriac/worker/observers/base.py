@@ -55,6 +55,10 @@ class NodeObserver:
     reads_frames = False
     """Whether `on_frames`, `on_successes`, `on_discarded` and `on_killed` are called. Far cheaper than `watches_tasks`."""
 
+    def shows_arguments(self) -> bool:
+        """Return whether it reads the texts of the arguments in a `Head`, which the node may have to make first."""
+        return True
+
     # The life of the node.
 
     def on_node_start(self) -> None:
@@ -151,6 +155,10 @@ class Observers:
         self.watching = watching
         self.needs_summary = any(observer.needs_summary for observer in watching)
         self._started.clear()  # a new observer must learn of these starts too
+
+    def shows_arguments(self) -> bool:
+        """Return whether an observer reads the texts of the arguments of the tasks that arrive now."""
+        return any(observer.shows_arguments() for observer in self.watching)
 
     def tell(
         self, methods: Sequence[Callable[_Arguments, None]], *args: _Arguments.args, **kwargs: _Arguments.kwargs

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from celeriac._core.engine.effects import FinalState
-from celeriac._core.logs.tasks import task_received, task_revoked
+from celeriac._core.logs.tasks import shows_received_arguments, task_received, task_revoked
 from celeriac._core.model.message import Delivery, Head
 from celeriac._core.model.states import REVOKED
 from celeriac.worker.observers.base import NodeObserver
@@ -16,6 +16,10 @@ class TaskLogger(NodeObserver):
 
     def __init__(self) -> None:
         self._heads: list[Head] = []
+
+    def shows_arguments(self) -> bool:
+        """Return whether the format or a handler of the log may show them."""
+        return shows_received_arguments()
 
     def on_received(self, delivery: Delivery, head: Head | None) -> None:
         """Note the task. The node logs a malformed message as an error."""

@@ -99,6 +99,10 @@ class FailureMailer(NodeObserver):
         self._reports: queue.Queue[_Report | None] = queue.Queue()
         self._thread: threading.Thread | None = None
 
+    def shows_arguments(self) -> bool:
+        """Return False, because a mail leaves them out."""
+        return False
+
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
         """Report a job that has finished in its child, if it has failed for good."""
         summary = done.summary or OutcomeSummary()

@@ -66,6 +66,10 @@ class WorkerMetrics(NodeObserver):
         self.processes: Callable[[], Mapping[int, str]] = dict
         """Returns the names of the worker's processes, by process id."""
 
+    def shows_arguments(self) -> bool:
+        """Return False, because no metric has them."""
+        return False
+
     def on_finished(self, job: InFlightJob, done: DoneFrame) -> None:
         """Count a run and its times."""
         self._measure(job, done)

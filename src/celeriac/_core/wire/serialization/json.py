@@ -16,7 +16,7 @@ import json
 import os
 import sys
 import uuid
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import date, datetime, time
 from decimal import Decimal
 from functools import partial
@@ -287,7 +287,7 @@ def encode_text(value: Any) -> str:
 
 
 LARGE_BYTES = 16_384
-"""Smaller values are written byte for byte as Celery writes them."""
+"""`encode_bytes` writes smaller values byte for byte as Celery writes them."""
 _BYTES_PER_ITEM_MIN = 512
 """A value with fewer bytes for each item is not worth a copy in Python: the standard encoder is faster."""
 _PLAIN_SCALARS = frozenset({str, int, bool, type(None)})
@@ -306,18 +306,61 @@ def encode_bytes(value: Any) -> bytes:
     """
     try:
         data = _encode_fast(value)
-        if len(data) >= LARGE_BYTES:
-            # The fast output is right only for plain data. Another value is encoded again, with its other parts written
-            # by the standard encoder, unless it has too many items for that to pay off.
-            items_max = len(data) // _BYTES_PER_ITEM_MIN
-            is_plain, items = _inspect(value, items_max)
-            if is_plain:
-                return data
-            if items <= items_max:
-                return _encode_fast(_as_plain(value))
+        if len(data) >= LARGE_BYTES and (large := _checked_large(value, data)):
+            return large
     except Exception:  # noqa: BLE001, S110 - such as a lone surrogate; the standard encoder writes it or names the element
         pass
     return encode_text(value).encode("ascii")
+
+
+def encode_arguments(args: Sequence[Any], kwargs: dict[str, Any]) -> tuple[bytes, bool]:
+    """Encode ``[args, kwargs]`` as `encode_bytes` does, and return whether they are small and decode to their equal.
+
+    Only msgspec writes such arguments, without spaces and escapes. Raises as `encode_bytes` does.
+    """
+    value = (args, kwargs)
+    try:
+        data = _encode_fast(value)  # first, because it refuses a cycle
+        if len(data) < LARGE_BYTES:
+            if _survives_json([*args, kwargs]) and data.find(TYPE_MARK) < 0:
+                return data, True
+        elif large := _checked_large(value, data):
+            return large, False
+    except Exception:  # noqa: BLE001, S110 - as in `encode_bytes`
+        pass
+    return encode_text(value).encode("ascii"), False
+
+
+def _survives_json(values: list[Any]) -> bool:
+    """Return whether values without cycles consist of exactly the types that JSON decodes to. It extends `values`.
+
+    For a small value this loop is twice as fast as `_inspect`. `gc.get_referents` would be faster still, but in some
+    versions of CPython it leaves out the items of an object's ``__dict__``.
+    """
+    for value in values:
+        kind = type(value)
+        if kind is dict:
+            for key, item in value.items():
+                if type(key) is not str:
+                    return False
+                if type(item) not in _PLAIN_SCALARS:
+                    values.append(item)
+        elif kind is list:
+            values += value
+        elif kind not in _PLAIN_SCALARS and not (kind is float and isfinite(value)):
+            return False
+    return True
+
+
+def _checked_large(value: Any, data: bytes) -> bytes | None:
+    """Return the JSON of a large value for which msgspec has written `data`, or None if it needs the standard encoder."""
+    # The fast output is right only for plain data. Another value is encoded again, with its other parts written by the
+    # standard encoder, unless it has too many items for that to pay off.
+    items_max = len(data) // _BYTES_PER_ITEM_MIN
+    is_plain, items = _inspect(value, items_max)
+    if is_plain:
+        return data
+    return _encode_fast(_as_plain(value)) if items <= items_max else None
 
 
 def encode_simple(value: Any, items: Iterable[Any]) -> bytes | None:
