@@ -12,7 +12,8 @@ import sqlalchemy as sa
 from celeriac.adapters.base.backlog import REQUEST_BYTES_MAX
 from celeriac.adapters.sql.schema import message
 
-SIZE = sa.func.octet_length(message.c.data).label("size")
+SIZE = sa.func.length(message.c.data).label("size")
+"""The bytes of a message. ``octet_length`` gives the same, and SQLite before 3.43 lacks it."""
 
 
 def within_bytes(query: Any, *columns: str) -> sa.Select[Any]:

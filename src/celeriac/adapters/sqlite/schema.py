@@ -128,6 +128,17 @@ create table chord_part(chord int not null, task_id text not null, position int,
 create table task_history(key blob not null unique, value blob not null);
 """
 
+_SUBLANES = """
+alter table message add column sublane int not null default 0;
+alter table ready add column sublane int not null default 0;
+drop index ready_in_lane;
+create index ready_in_lane on ready(queue, rank, sublane, key) where typeof(rank)='real';
+"""
+"""Version 2. A row of ``ready`` has a copy of its message's sublane, so that each sublane is one range of an index.
+
+Releases that know only version 1 leave that copy at 0. The message then waits with those of its lane that have none.
+"""
+
 APPLICATION_ID = int.from_bytes(b"Clrc", "big")
 """Distinguishes this file from another program's database."""
 
@@ -166,12 +177,19 @@ def run_script(conn: sqlite3.Connection, script: str) -> None:
     assert not statement.strip(), "the last statement lacks its semicolon"
 
 
+def _add_sublanes(conn: sqlite3.Connection) -> None:
+    run_script(conn, _SUBLANES)
+
+
 def _create(conn: sqlite3.Connection) -> None:
     run_script(conn, _SCHEMA)
     conn.execute(f"pragma application_id={APPLICATION_ID}")
 
 
-MIGRATIONS: tuple[SqliteMigration, ...] = (SqliteMigration(_create, is_compatible=False),)
+MIGRATIONS: tuple[SqliteMigration, ...] = (
+    SqliteMigration(_create, is_compatible=False),
+    SqliteMigration(_add_sublanes, is_compatible=True),
+)
 """Entry n migrates version n to n + 1. To change the schema, add an entry."""
 
 

@@ -156,7 +156,7 @@ class SettleTransaction:
                 requeued.add(queue_name(conn, state.queue))
                 if settlement.verdict.keeps_turn:
                     # The lanes of a queue are served in turn. The task was not started, so its lane goes next again.
-                    self._owner.turns.give_back(state.queue, state.rank)
+                    self._owner.turns.give_back(state.queue, state.rank, settlement.receipt.key)
 
         self._store_effects(conn, effective, retries)
         self.touched |= requeued

@@ -23,6 +23,7 @@ from celeriac.adapters.sqlite import chords, kv
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.channels import remove_orphaned_dirs
 from celeriac.adapters.sqlite.driver import ClockedConnection
+from celeriac.adapters.sqlite.lanes import make_ready
 from celeriac.adapters.sqlite.leases import (
     BOOT_ID,
     LostOwner,
@@ -231,11 +232,7 @@ def remove_owner(conn: ClockedConnection, node: int, running: Collection[int]) -
             state = StateRow(*row)
             messages_sql.requeue(conn, key, state, _PAUSE_AFTER_CRASH_S.get(state.crashes, 0.0))
 
-    conn.execute(
-        "insert into ready(queue, rank, key, attempt, crashes) "
-        "select queue, rank, key, attempt, crashes from claimed where node=?",
-        (node,),
-    )
+    conn.execute(make_ready("(select * from claimed where node=?)"), (node,))
     conn.execute("delete from claimed where node=?", (node,))
     conn.execute("delete from node where id=?", (node,))
     return len(keys)
