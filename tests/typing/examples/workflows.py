@@ -34,6 +34,26 @@ def replaced_without_a_result(self: Task[Any, Any]) -> None:
     self.replace(add.s(1))
 
 
+@app.task(bind=True)
+def snoozed_with_a_result(self: Task[Any, int], page: int) -> int:
+    return page if page > 9 else self.snooze(60, kwargs={"page": page + 1})
+
+
+@app.task(bind=True)
+def snoozed_without_a_result(self: Task[Any, None]) -> None:
+    return self.snooze("5m")
+
+
+@app.task(bind=True)
+async def snoozed_coroutine(self: Task[Any, list[str]]) -> list[str]:
+    return self.snooze()
+
+
+@app.task(bind=True)
+def snoozed_with_any_result(self: Task[Any, Any]) -> str:
+    return self.snooze()  # type: ignore[no-any-return]  # only a strict mypy wants the type of the result
+
+
 assert_type(add.s(1), Signature[int])
 assert_type(add.si(1, y=2), Signature[int])
 assert_type(add.signature((1,), countdown=5), Signature[int])

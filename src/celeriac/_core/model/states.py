@@ -12,7 +12,7 @@ REJECTED = "REJECTED"
 RETRY = "RETRY"
 IGNORED = "IGNORED"
 SUSPENDED = "SUSPENDED"
-"""The state of a run after which a durable task waits. It is never the state of a result."""
+"""The state of a run after which a durable task waits, or that has returned a snooze. It is never the state of a result."""
 SKIPPED = "SKIPPED"
 """What a child reports for an unfit call, or a durable task's message that needs no run. Observers never see it."""
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.ids import created_at
 from celeriac._core.model.marks.durable import COPY_BYTES
+from celeriac._core.model.marks.snoozes import SNOOZED_BYTES
 from celeriac._core.model.message import Delivery, Head, Message, PeekedMessage, history_of
 from celeriac._core.model.ports import Broker
 from celeriac._core.model.ports.backlog import ScannedMessage
@@ -26,8 +27,9 @@ def _sent_at(head: Head) -> float | None:
 
 def ready_at(message: Message, head: Head, known_sent_at: float | None = None) -> float | None:
     """Return the POSIX time from which a message could run, or None if that is not known."""
-    # The id of a durable task tells when it began, not when it was woken.
-    at = known_sent_at or (None if COPY_BYTES in message.properties else _sent_at(head))
+    # The id of a durable or snoozed task tells when it began, not when it was woken.
+    is_resumed = COPY_BYTES in message.properties or SNOOZED_BYTES in message.properties
+    at = known_sent_at or (None if is_resumed else _sent_at(head))
     return max(filter(None, (at, message.eta_at)), default=None)
 
 

@@ -28,6 +28,7 @@ from celeriac._core.model import states
 from celeriac._core.model.calls.hidden import hides_all
 from celeriac._core.model.errors import CeleriacError, EncodeError
 from celeriac._core.model.marks.durable import Caller
+from celeriac._core.model.marks.snoozes import snoozes_in
 from celeriac._core.model.ports import Serializer
 from celeriac._core.model.runs.context import Run, caller_of_run, environment_of
 from celeriac._core.model.runs.shield import shielded
@@ -238,7 +239,10 @@ class RunOutput:
     def _scope(self, *names: str) -> bytes:
         """Return the scope of this task or, with `names` such as ``("step", key)``, that of a part of it."""
         context = self._run.context
-        return digest(context.id, context.replaced_task_nesting, *names)
+        # After a snooze the task goes on in a new scope, so that it does not displace the values of the runs before.
+        snoozes = 0 if context.fields is None else snoozes_in(context.fields.properties)
+        part = (*names, "snooze", snoozes) if snoozes else names
+        return digest(context.id, context.replaced_task_nesting, *part)
 
     # Withdrawals
 
@@ -349,7 +353,8 @@ class RunOutput:
             self._attempt_thread = None
         for writer in [*self._streams.values()]:
             writer.finish(is_final=state in states.READY_STATES)
-        if self._streams and self._run.retry_calls and self._run.durable is None:
+        is_retried = bool(self._run.retry_calls) and state != states.SUSPENDED  # a snooze withdraws nothing
+        if self._streams and is_retried and self._run.durable is None:
             self._prepare_retries()
         self._is_finished = True
         self.states.finish()

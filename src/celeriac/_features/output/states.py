@@ -48,6 +48,9 @@ def update_state(task: TaskLike, state: CustomState) -> None:
     request = task.request
     # None means that the state is for another task.
     own_request = request if state.task_id == request.id else None
+    if run is not None and state.task_id == run.context.id:
+        run.has_reported_state = True
+
     try:
         # `is_copy` means that this is a process which the body has forked.
         if run is None or run.is_copy or _keeps_celerys_rules(run):

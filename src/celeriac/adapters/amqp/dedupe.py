@@ -43,7 +43,8 @@ copies of one generation: the first that is recorded runs.
 A parent that has published its retry may run again too, and then succeed. The parent and the retry would each send the
 next step. A retry therefore keeps the lineage of the call's first try in its root. Its follow-ups with another task id,
 such as that next step, derive their roots from this lineage instead of the retry's own. The next step thus has the same
-root whichever try sends it, and runs once (`follow_copies`).
+root whichever try sends it, and runs once (`follow_copies`). A snooze counts as a try. It leaves the count of retries as
+it is, so its root also has the count of snoozes.
 """
 
 from __future__ import annotations
@@ -59,6 +60,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
+from celeriac._core.model.marks.snoozes import snoozes_of
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.runtime.updates import Write, update_key
@@ -74,8 +76,11 @@ _AFTER_ORIGINAL_ROOT = ":0:"
 _TEXT = re.compile(r"([A-Za-z0-9._-]{1,32}):([0-9]{1,9}):([A-Za-z0-9._-]{0,32})(?::[A-Za-z0-9._-]{1,32})?")
 """The root, the generation, the nonce, and the suffix of an alias."""
 _RETRY_SUFFIX = "t"
-_RETRY_ROOT = re.compile(rf"([0-9a-f]{{{_LINEAGE_CHARS}}}){_RETRY_SUFFIX}")
-"""The root of a task's own retry, such as ``3f9c0a1b5d7e2c48t``. It begins with the lineage of the first try."""
+_RETRY_ROOT = re.compile(rf"([0-9a-f]{{{_LINEAGE_CHARS}}}){_RETRY_SUFFIX}[0-9]*")
+"""The root of a task's own retry or snooze, such as ``3f9c0a1b5d7e2c48t``, or ``3f9c0a1b5d7e2c48t2`` after two snoozes.
+
+It begins with the lineage of the first try.
+"""
 _IN_DOUBT = b"?"
 
 
@@ -240,7 +245,8 @@ def follow_copies(parent: Message, copy: CopyId, lineage: str, messages: Sequenc
     retry_root = _RETRY_ROOT.fullmatch(copy.root)
     first_lineage = lineage if retry_root is None else retry_root[1]
     if len(messages) == 1 and _is_retry(messages[0], parent):
-        return [CopyId(first_lineage + _RETRY_SUFFIX, nonce=_nonce()).text()]
+        snoozes = snoozes_of(messages[0]) or ""
+        return [CopyId(f"{first_lineage}{_RETRY_SUFFIX}{snoozes}", nonce=_nonce()).text()]
 
     # A root such as ``3f9c0a1b5d7e2c48f0`` is a lineage, "f", and the position among the follow-ups with that task id.
     ordinals: defaultdict[str, count[int]] = defaultdict(count)
@@ -257,6 +263,8 @@ def follow_copies(parent: Message, copy: CopyId, lineage: str, messages: Sequenc
 def _is_retry(message: Message, parent: Message) -> bool:
     if message.id != parent.id:
         return False
+    if snoozes_of(message) == snoozes_of(parent) + 1:
+        return True
     return (_run_headers(message).retries or 0) == (_run_headers(parent).retries or 0) + 1
 
 

@@ -26,6 +26,7 @@ from celeriac._core.model.errors import CeleriacError, NotFound
 from celeriac._core.model.marks.cancel_scope import REVOKED_MAX, revocable_ids
 from celeriac._core.model.marks.durable import NOTIFY_TASK
 from celeriac._core.model.marks.equal_calls import read_stamp
+from celeriac._core.model.marks.snoozes import snoozes_in
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports.backlog import Change, ScannedMessage
 from celeriac._core.model.ports.transfer import SharedBrokerTransfer
@@ -290,8 +291,8 @@ class _Rules:
         """
         call = request_of(view.message, self._connections.message_formats())
         stamp = None if call is None else read_stamp(call.properties)
-        # An unreadable or unstamped call shows no sign of waiting, and a retry belongs to a call that has run itself.
-        if call is None or stamp is None or call.retries:
+        # An unreadable or unstamped call shows no sign of waiting, and a retry or a snooze belongs to a call that has run itself.
+        if call is None or stamp is None or call.retries or snoozes_in(call.properties):
             return False
         # A debounced call that a worker has seen (`arrived_at`) waits in case an equal call follows and supersedes it.
         # It needs the outcome of that later call only if a callback or a workflow depends on it. Otherwise it is just

@@ -1,7 +1,7 @@
 """The worker's part in periodic tasks: it drops a run that was sent twice, and keeps runs from overlapping.
 
 A run of a periodic task, or tick, is here all the work for one due time. It can consist of several jobs: the first
-message, its retries, and the continuations of a durable task.
+message, its retries and snoozes, and the continuations of a durable task.
 
 The scheduler puts a mark (`celeriac._core.model.marks.ticks.TickMark`) into the headers of each run that it sends.
 The mark has the id of the run, a random value for this sending, and the key of a lock if runs must not overlap.
@@ -19,6 +19,7 @@ from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
 from celeriac._core.model.errors import BackendError, BackendUnavailable, DecodeError, ImproperlyConfigured
 from celeriac._core.model.marks.durable import COPY_BYTES, TIMER_S_MAX
+from celeriac._core.model.marks.snoozes import snoozes_of
 from celeriac._core.model.marks.ticks import TICK_HEADER, ContinuedRun, continued_key, read_tick_headers, waiting_key
 from celeriac._core.model.message import Ack, Message, Requeue
 from celeriac._core.model.ports import AtomicKvStore, Clock
@@ -51,7 +52,7 @@ class OverlapLock(NamedTuple):
     """The id of the run, and which attempt at it this is.
 
     In ``b"<run id> <copy> 0 2 1"``, the numbers are the round (how often an operator has retried the task), the retries
-    and the delivery attempt.
+    and snoozes together, and the delivery attempt.
     """
 
 
@@ -61,9 +62,9 @@ def overlap_lock(job: JobFrame) -> OverlapLock | None:
     mark = headers.mark
     if mark is None or not mark.belongs_to(job.message.id) or not mark.overlap_key:
         return None
-    return OverlapLock(
-        mark.overlap_key, f"{mark.id} {mark.copy} {headers.round} {headers.retries} {job.attempt}".encode()
-    )
+
+    earlier_runs = (headers.retries or 0) + snoozes_of(job.message)
+    return OverlapLock(mark.overlap_key, f"{mark.id} {mark.copy} {headers.round} {earlier_runs} {job.attempt}".encode())
 
 
 class TickInterceptor:
@@ -122,7 +123,7 @@ class TickInterceptor:
             return final_state
 
         # Another run is in the way. A run that has begun or must run waits for it, and any other is skipped.
-        has_begun = self._was_started or self._headers.retries or not is_first
+        has_begun = self._was_started or self._headers.retries or snoozes_of(message) or not is_first
         must_not_be_dropped = has_begun or mark.must_run
         if must_not_be_dropped and can_wait:
             # An ordered lane delivers one message at a time. The rest of the previous run may be behind this message,
@@ -216,13 +217,13 @@ class TickInterceptor:
 
 
 def _time_to_start_s(message: Message, now: float) -> float:
-    """Return within how many seconds a retry should start, or 0 if it will expire before it is due, or is no retry."""
+    """Return within how many seconds a retry or a snooze should start, or 0 if it expires first, or is neither."""
     try:
         head = decode_head(message)
     except DecodeError:  # protocol 1, in a format that is not decoded here
         return 0.0
     due_at = max(message.eta_at or now, now)
-    if not head.retries or (head.expires_at or inf) < due_at:
+    if not (head.retries or snoozes_of(message)) or (head.expires_at or inf) < due_at:
         return 0.0
     return min(due_at - now + _RETRY_LATE_S, _RETRY_WAIT_MAX_S)
 

@@ -2,8 +2,8 @@
 
 A feature may need a header or a property on a message, a *mark*, that the engine or a store can read. The lower layers
 cannot import `_features/`, so such marks are defined here, for example in `durable.py` and `equal_calls.py`. Others
-belong to the engine itself, such as the count of starts in `attempts.py` and the ancestors of a message in
-`cancel_scope.py`.
+belong to the engine itself, such as the count of starts in `attempts.py`, that of snoozes in `snoozes.py`, and the
+ancestors of a message in `cancel_scope.py`.
 
 Terms
 -----
