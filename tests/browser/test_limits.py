@@ -1,4 +1,4 @@
-"""An operator reads and changes limits."""
+"""An operator reads and changes limits and weights."""
 
 from __future__ import annotations
 
@@ -23,6 +23,7 @@ def shop(tmp_path_factory) -> Iterator[Celeriac]:
     limits = [Limit("provider", rate="500/m", max_concurrency=20), Limit("per customer", rate="1/h", by="customer")]
     with Celeriac("shop", broker=f"sqlite:///{tmp_path_factory.mktemp('shop')}/celeriac.db") as app:
         app.task(name="summarize", limits=limits, shared=False)(lambda customer: customer)
+        app.task(name="export", fair_by="tenant", queue="exports", shared=False)(lambda tenant: tenant)
         with start_worker(app, perform_ping_check=False):
             yield app
 
@@ -43,6 +44,59 @@ def test_raising_the_rate_of_a_customer_starts_its_waiting_tasks(shop, page):
     look(page, "limits")
     row.get_by_role("button", name="Reset").click()
     expect(row).to_contain_text("1/h")
+
+
+def test_a_burst_is_set_and_shows_what_is_left(shop, page):
+    page.goto("#/limits")
+    card = page.locator(".card", has_text="per customer")
+    card.get_by_role("button", name="Change a key").click()
+    page.get_by_label("customer", exact=True).fill("initech")
+    page.get_by_label("Burst").fill("0")
+    page.locator("dialog").get_by_role("button", name="Change a key").click()
+    expect(page.locator("dialog")).to_contain_text("is not a whole number from 1")
+    page.get_by_label("Burst").fill("5")
+    page.locator("dialog").get_by_role("button", name="Change a key").click()
+    row = card.get_by_role("row").filter(has_text="initech")
+    expect(row).to_contain_text("5 of 5 left")
+
+    results = [shop.tasks["summarize"].delay("initech") for _ in range(3)]
+    assert [result.get(WAIT_S) for result in results] == ["initech"] * 3
+    expect(row).to_contain_text("2 of 5 left")
+    look(page, "burst")
+
+
+def test_a_weight_is_set_changed_and_cleared(shop, page, site):
+    shop.tasks["export"].delay("acme")
+    page.goto("#/queues")
+    card = page.locator(".card", has_text="Weights")
+    card.get_by_role("button", name="Set a weight").click()
+    page.get_by_label("Key of fair_by").fill("tenant=acme")
+    page.get_by_label("Weight:").fill("1.5")
+    page.locator("dialog").get_by_role("button", name="Set a weight").click()
+    expect(page.locator("dialog")).to_contain_text("expected a whole number from 1 to 1000")
+    page.get_by_label("Weight:").fill("3")
+    page.locator("dialog").get_by_role("button", name="Set a weight").click()
+
+    row = card.get_by_role("row").filter(has_text="tenant=acme")
+    row.get_by_role("button", name="Change").click()
+    page.get_by_label("Weight:").fill("7")
+    page.locator("dialog").get_by_role("button", name="Change").click()
+    expect(row).to_contain_text("7")
+    assert shop.operations.queues.weights() == {"tenant=acme": 7}
+    look(page, "weights")
+
+    page.goto("#/queue?queue=exports")
+    expect(
+        page.locator(".card", has_text="Keys with the most tasks").get_by_role("cell", name="7", exact=True)
+    ).to_be_visible()
+    look(page, "weighted-keys")
+    page.goto(f"{site}/viewer/#/queues")
+    expect(row).to_be_visible()
+    expect(card.get_by_role("button")).to_have_count(0)
+
+    page.goto("#/queues")
+    row.get_by_role("button", name="Clear").click()
+    expect(card).to_contain_text("All keys of fair_by take equal turns")
 
 
 def test_a_task_is_paused_and_resumed_by_its_name(shop, page):

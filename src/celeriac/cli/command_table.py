@@ -16,7 +16,7 @@ _GROUPS = {
     "Send tasks": ("call", "result", "notify", "schedule", "gateway"),
     "Watch": ("console", "status", "top", "history", "inspect"),
     "Find and fix problems": ("failures", "retry", "cancel", "task", "why", "workflows", "control"),
-    "Manage queues and stores": ("queues", "limits", "purge", "migrate", "schema", "serve"),
+    "Manage queues and stores": ("queues", "limits", "weights", "purge", "migrate", "schema", "serve"),
     "Develop and check": ("doctor", "report", "shell"),
 }
 

@@ -6,13 +6,15 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.limits.buckets import is_used_up
+from celeriac._core.limits.buckets import bucket_id, free_permits, is_used_up
 from celeriac._core.limits.definitions import NO_KEY, describe_amounts
 from celeriac._core.limits.keys import Key
-from celeriac._core.limits.table import LimitTable, keys_of_message, shown_key
+from celeriac._core.limits.lanes import is_kept_lane
+from celeriac._core.limits.table import LimitTable, StoredBucket, keys_of_message, shown_key
 from celeriac._core.model.calls.policy import SharedLimit, TaskLimits, key_label
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Message
+from celeriac._core.rules.durations import duration_in_words
 
 
 def describe_holding_limits(app: AppLike, message: Message, limits: TaskLimits, accept: Collection[str]) -> str:
@@ -32,16 +34,44 @@ def describe_holding_limits(app: AppLike, message: Message, limits: TaskLimits, 
             table = LimitTable(app._celeriac.state_store.open("a cluster-wide limit"))
             buckets = table.observe_buckets([(limit, key.digest) for limit, key in shared])
             shared = [(bucket.limit, key) for bucket, (_, key) in zip(buckets, shared, strict=True)]
+            now = app._celeriac.times.wall()
             used_up = [
-                _describe(message.task, bucket.limit, key)
+                _describe(message.task, bucket.limit, key) + _describe_cause(bucket, now)
                 for bucket, (_, key) in zip(buckets, shared, strict=True)
-                if is_used_up(bucket.limit, bucket.record, app._celeriac.times.wall())
+                if is_used_up(bucket.limit, bucket.record, now)
             ]
             if used_up:
                 return " and ".join(used_up)
 
     own_rate = [_own_rate(limits.interval_s)] if limits.interval_s else []
     return " or ".join([*own_rate, *(_describe(message.task, limit, key) for limit, key in shared)])
+
+
+def bucket_names(app: AppLike, message: Message, accept: Collection[str]) -> dict[str, str]:
+    """Return the names of a message's cluster-wide limits, by the ids of its buckets. An unknown key has no bucket."""
+    task = app.tasks.get(message.task)
+    limits = None if task is None else task._celeriac.policy.limits
+    if limits is None or is_kept_lane(message.lane):
+        return {}
+
+    keys = {"": NO_KEY, **(keys_of_message(message, limits, accept) or {})}
+    keyed = [(limit.name, keys.get(key_label(limit.by))) for limit in limits.shared]
+    return {bucket_id(name, key.digest): name for name, key in keyed if key is not None}
+
+
+def _describe_cause(bucket: StoredBucket, now: float) -> str:
+    """Return a clause on why a bucket is used up, where its definition does not say so, or else an empty text."""
+    limit = bucket.limit
+    record = bucket.record
+    if free_permits(limit, record) <= 0 and bucket.kept:
+        subject = "a durable task" if len(bucket.kept) == 1 else f"each of {len(bucket.kept)} durable tasks"
+        return f", of which {subject} keeps a permit until it ends or its own code waits"
+
+    next_at = record.next_token_at(limit.interval_s)
+    if limit.burst > 1 and limit.interval_s and next_at > now:
+        cause = "a cooldown has emptied its burst" if record.cooldown_until > now else "its burst is spent"
+        return f", which allows no start for {duration_in_words(next_at - now)} because {cause}"
+    return ""
 
 
 def _describe(task: str, limit: SharedLimit, key: Key) -> str:

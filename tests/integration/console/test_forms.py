@@ -116,6 +116,10 @@ def test_a_refusal_names_the_field_in_plain_words(app, console):
         ("queues/pause", {"queue": "celery", "key": " "}, "key: it has only spaces"),
         ("queues/pause", {"queue": "celry"}, "queue: there is no queue named 'celry'; did you mean 'celery'?"),
         ("limits/set", {"name": "exports", "max_concurrency": "1.5"}, "max_concurrency: '1.5' is not a whole number"),
+        ("limits/set", {"name": "exports", "burst": "0"}, "burst: 0 is not a whole number"),
+        ("queues/set-weight", {"key": "tenant=acme", "weight": "1.5"}, "weight: expected a whole number from 1"),
+        ("queues/set-weight", {"key": "acme", "weight": 2}, "key: expected"),
+        ("queues/set-weight", {"key": "tennant=acme", "weight": 2}, "key: no task has a key named 'tennant'"),
         ("limits/reset", {"name": "exports", "key": "a", "digest": "0" * 32}, "digest: give either"),
         ("workers/resize", {"name": "w", "by": 101}, "by: expected a whole number of at most 100"),
         ("workers/resize", {"name": "w", "by": True}, "by: expected a whole number, not true or false"),
@@ -157,6 +161,22 @@ def test_a_name_that_nothing_has_is_reported_with_the_nearest(app, console, caps
 
     assert main(["queues", "pause", "celery", "--key", "tennant=acme"], app=app) == 0
     assert "did you mean 'tenant'?" in capsys.readouterr().err
+
+
+def test_a_weight_is_set_and_logged_without_a_secret_key(app, console, caplog):
+    caplog.set_level("INFO", "celeriac.console")
+    assert post(console, "queues/set-weight", key=" tenant=acme ", weight=" 3 ") == {"has_changed": True, "warning": ""}
+    assert not post(console, "queues/set-weight", key="tenant=acme", weight=3)["has_changed"]
+    post(console, "queues/set-weight", key=f"api_token={SECRET}", weight=5)
+
+    listed = console.get("queues/weights")
+    hidden, shown = listed.json()["weights"]
+    assert (hidden["weight"], shown) == (5, {"key": "tenant=acme", "weight": 3})
+    assert "queues/set-weight {'key': 'tenant=acme', 'weight': 3}" in caplog.text
+    assert SECRET not in listed.text + caplog.text
+
+    assert post(console, "queues/set-weight", key=hidden["key"], weight=1)["has_changed"]
+    assert app.operations.queues.weights() == {"tenant=acme": 3}
 
 
 def test_an_event_answers_only_the_wait_that_its_form_has_shown(app, console, worker):

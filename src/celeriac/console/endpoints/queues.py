@@ -23,6 +23,7 @@ from celeriac.operations.waiting.actions import DELETING_QUEUE, InEachQueue
 from celeriac.operations.waiting.limits import describe_return_of_calls
 
 _COUNTS_SHOWN = 10
+_WEIGHTS_SHOWN = 100
 
 _Ids = tuple[Name, ...] | dict[Name, tuple[Name, ...]]
 """Task ids in the request's `queue`, or by the names of their queues."""
@@ -220,6 +221,29 @@ def resume_task(cluster: Cluster, task: Name) -> dict[str, Any]:
     cluster.operations.queues.resume_task(task)
     note = describe_return_of_calls(cluster.operations.servers.broker_facts()) if was_paused else None
     return {"has_changed": was_paused, "note": note}
+
+
+@query("queues/weights")
+def weights(cluster: Cluster) -> dict[str, Any]:
+    """Return the highest weights of keys, and the number of all. `has_weights` says whether the broker knows any."""
+    operations = cluster.operations.queues
+    found = operations.weights()
+    highest = sorted(found.items(), key=lambda item: -item[1])[:_WEIGHTS_SHOWN]
+    rows = [{"key": key, "weight": weight} for key, weight in highest]
+    return {"weights": rows, "total": len(found), "has_weights": operations.has_weights()}
+
+
+@action("queues/set-weight", typed=["key", "weight"])
+def set_weight(cluster: Cluster, key: Name, weight: int | Name) -> dict[str, Any]:
+    """Set the weight of a key of `fair_by`, where 1 clears it. A `warning` says if no task has such a key."""
+    operations = cluster.operations.queues
+    if not operations.has_weights():
+        raise InvalidArgument("key", "this broker does not keep tasks by key, so it has no weights")
+
+    number: Any = int(weight) if isinstance(weight, str) and weight.isdecimal() else weight  # `set_weight` checks it
+    before = operations.weight(key)
+    operations.set_weight(key, number)
+    return {"has_changed": number != before, "warning": operations.weight_warning(key) if number > 1 else ""}
 
 
 @action("queues/purge")

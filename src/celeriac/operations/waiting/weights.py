@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 
-from celeriac._core.limits.lanes import FAIR
+from celeriac._core.limits.lanes import FAIR, lane_weights
 from celeriac._core.limits.weights import WEIGHT_MAX, StoredWeight, store_weight, stored_weight, stored_weights
 from celeriac._core.model.advice.tolerance import warn_no_effect
-from celeriac._core.model.errors import InvalidArgument, NoStateStore
+from celeriac._core.model.errors import BackendError, ImproperlyConfigured, InvalidArgument, NoStateStore
 from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.ports.lanes import LaneWeights
 from celeriac.operations.connections import Connections
 from celeriac.operations.waiting.selection import check_key_names, key_names, select_lanes
 
@@ -31,8 +33,8 @@ def set_weight(connections: Connections, key: str, weight: int) -> None:
         warn_no_effect(f"weights have no effect on the {broker.facts.name} broker; use a queue for each tier")
         return
 
-    if weight > 1:
-        _warn_unless_fair(connections, key)
+    if weight > 1 and (warning := weight_warning(connections, key)):
+        warn_no_effect(warning)
     store_weight(_open(connections), lane, StoredWeight(weight, label), connections.app._celeriac.times.wall())
 
 
@@ -54,6 +56,13 @@ def read_weights(connections: Connections) -> dict[str, int]:
     return dict(sorted((each.label, each.weight) for each in stored.values()))
 
 
+def weights_of_lanes(connections: Connections) -> LaneWeights:
+    """Return the weights as workers apply them, or none if the state store cannot be read."""
+    with suppress(ImproperlyConfigured, BackendError):
+        return lane_weights({lane: each.weight for lane, each in stored_weights(_open(connections)).items()})
+    return LaneWeights()
+
+
 def _fair_lane(connections: Connections, key: object) -> tuple[str, str]:
     """Return the fair lane of a key or of a lane's name, and its label. Raises InvalidArgument."""
     if not isinstance(key, str):
@@ -66,8 +75,8 @@ def _fair_lane(connections: Connections, key: object) -> tuple[str, str]:
     return lane, selection.label
 
 
-def _warn_unless_fair(connections: Connections, key: str) -> None:
-    """Warn if the app has the parameters of a key only in other options, or as a part of a longer key of `fair_by`."""
+def weight_warning(connections: Connections, key: str) -> str:
+    """Return a warning if the app has the parameters of a key only in other options, or as a part of a longer key of `fair_by`."""
     names = set(select_lanes(connections, key).key)
     policies = [task._celeriac.policy for task in connections.app._celeriac.load_tasks().values()]
     rules = [policy.lane for policy in policies if policy.lane is not None and not policy.lane.is_ordered]
@@ -76,10 +85,11 @@ def _warn_unless_fair(connections: Connections, key: str) -> None:
     is_declared = any(names.intersection(key_names(policy)) for policy in policies)
     is_nested = any(argument.name in names for rule in rules for argument in rule.then_by)
     if (is_declared or is_nested) and not is_fair:
-        warn_no_effect(
+        return (
             f"no task has fair_by with exactly {', '.join(sorted(names))}, so that weight applies only to calls with "
             "such a fair_key; give the whole key of fair_by"
         )
+    return ""
 
 
 def _open(connections: Connections) -> AtomicKvStore:

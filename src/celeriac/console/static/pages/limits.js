@@ -15,9 +15,10 @@ function runningCell(limit, { digest, running, max_concurrency: most }) {
   return isSum ? amount(running) : h("div.progress", h("div.row", `${number(running)} of ${number(most)}`), meter(running / most));
 }
 
-function burstCell({ burst, burst_left: left }) {
-  if (burst === 1) return h("span.zero", "–");
-  return left === null ? number(burst) : `${number(left)} of ${number(burst)} left`;
+function rateCell({ rate, burst, burst_left: left }) {
+  if (rate === null) return h("span.zero", "–");
+  const burstText = left === null ? `Burst: ${number(burst)}` : `Burst: ${number(left)} of ${number(burst)} left`;
+  return [rate, burst > 1 && h("div.faint", burstText)];
 }
 
 /** The form that changes the row `use`, or with `asksForKey` a key that is typed. */
@@ -49,8 +50,7 @@ function actions(page, limit, use) {
 function limitCard(page, limit) {
   const columns = [
     { title: "Key", cell: (use) => keyCell(limit, use) },
-    { title: "Rate", class: "number", width: 100, cell: ({ rate }) => rate ?? h("span.zero", "–") },
-    [limit.use, ...limit.keys].some((use) => use.burst > 1) && { title: "Burst", class: "number", width: 160, cell: burstCell },
+    { title: "Rate", class: "number", width: 170, cell: rateCell },
     { title: "Last minute", class: "number", width: 110, cell: (use) => amount(use.starts_last_minute) },
     { title: "At once", class: "number", width: 90, cell: (use) => use.max_concurrency ?? h("span.zero", "–") },
     { title: "Running", width: 130, cell: (use) => runningCell(limit, use) },

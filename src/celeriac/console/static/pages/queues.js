@@ -80,10 +80,42 @@ function pausedTasks(page) {
   return card("Paused tasks", tasks.length ? table(columns, tasks, (task) => task) : h("p.note", "None."), pause);
 }
 
+/** The form that sets the weight of the row `known`, or without one of a key that is typed. */
+function weightForm(page, label, known) {
+  const keyField = () => (known ? h("span.mono.clip", known.key) : ["Key of fair_by", h("input", { name: "key", placeholder: "tenant=acme", required: true })]);
+  return formAction(page, label, {
+    title: "Set the weight of a key in all queues",
+    fields: () => [keyField(), ["Weight: its starts in each turn", h("input", { name: "weight", placeholder: known?.weight ?? 1, required: true })]],
+    path: "queues/set-weight",
+    body: ({ key, weight }) => ({ key: known?.key ?? key, weight }),
+    done: changedOr("The weight was set.", "the key already had this weight."),
+  });
+}
+
+function weightsCard(page) {
+  if (!page.data.weights) return card("Weights", awaited(page.errors.weights));
+
+  const { weights, total, has_weights: hasWeights } = page.data.weights;
+  if (!hasWeights) return null;
+
+  const done = changedOr("The weight was cleared.", "the key had no weight.");
+  const clear = ({ key }) => action(page, "Clear", { path: "queues/set-weight", body: { key, weight: 1 }, done });
+  const columns = [
+    { title: "Key", cell: ({ key }) => h("span.mono.clip", { title: key }, key) },
+    { title: "Weight", class: "number", width: 100, cell: ({ weight }) => number(weight) },
+    !page.info.read_only && { title: "", width: 160, cell: (row) => h("div.actions", weightForm(page, "Change", row), clear(row)) },
+  ];
+  const content = [
+    weights.length ? table(columns, weights, (row) => row.key) : h("p.note", "None. All keys of fair_by take equal turns."),
+    total > weights.length && h("p.note", `These are the highest ${weights.length} of ${number(total)}.`),
+  ];
+  return card("Weights", content, weightForm(page, "Set a weight"));
+}
+
 export const queues = {
   section: () => "queues",
   title: () => "Queues",
-  sources: () => ({ queues: ["queues"], stats: ["queues/stats"], workers: ["workers"], paused: ["queues/paused-tasks"] }),
+  sources: () => ({ queues: ["queues"], stats: ["queues/stats"], workers: ["workers"], paused: ["queues/paused-tasks"], weights: ["queues/weights"] }),
   render(page) {
     const counted = ([field, [title]]) => ({ title, class: "number", width: field === "ready" ? 96 : 72, cell: (depth) => countLink(depth, field) });
     const columns = [
@@ -96,8 +128,9 @@ export const queues = {
     ];
     return [
       card(null, h("div.dense", table(columns, page.depths, (depth) => depth.queue))),
-      h("p.faint", "There are two kinds of waiting: ready tasks wait only for a worker, and blocked ones for a limit, their turn or the end of a pause. Delayed tasks wait for their ETA or a retry. Durable tasks that wait are under Workflows. Running tasks include those that a worker has claimed for its next free slot. A count with ~ is an estimate, because a long queue is read only in part."),
+      h("p.faint", "There are two kinds of waiting: ready tasks wait only for a worker, and blocked ones for a limit, their turn or the end of a pause. Delayed tasks wait for their ETA, a retry or the end of a snooze. Durable tasks that wait are under Workflows. Running tasks include those that a worker has claimed for its next free slot. A count with ~ is an estimate, because a long queue is read only in part."),
       pausedTasks(page),
+      weightsCard(page),
     ];
   },
 };
@@ -176,6 +209,7 @@ function largestKeys(page, rows) {
     { title: "Key", cell: ({ key }) => keyLink(page, key) },
     { title: "First task", cell: ({ first }) => first && taskCell(first) },
     { title: "Its state", width: 150, cell: keyState },
+    rows.some((row) => row.weight > 1) && { title: "Weight", class: "number", width: 80, cell: (row) => !row.is_ordered && number(row.weight) },
     { title: "Waiting", class: "number", width: 100, cell: (row) => `${row.is_estimate ? "~" : ""}${number(row.waiting)}` },
     !page.info.read_only && { title: "", width: 100, cell: ({ key, paused_as: pausedAs }) => pauseKeyButton(page, pausedAs ?? key, pausedAs !== null) },
   ];
