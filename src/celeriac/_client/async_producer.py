@@ -1,13 +1,15 @@
-"""Publishing for coroutines: a thread that sends their messages, so that no event loop waits for the broker.
+"""Publishing for coroutines, so that no event loop waits for the broker.
 
 A broker's `publish` blocks, so ``await task.adelay()`` cannot call it on the loop. The call is encoded on the loop, and
 `MessageProducer.asend_batch` then passes its messages to the `AsyncProducer`. The messages of one such call are a
 *send*.
 
-Each event loop has a buffer that collects the sends of one iteration of the loop, and submits them to the thread
-together. The thread publishes the sends that have arrived from all loops in one request, and then schedules one
-callback on each loop, which resumes the waiting coroutines. Concurrent senders therefore share a round trip or a
-transaction. Each still gets only the errors of its own messages, and is retried by its own policy.
+Each event loop has a buffer that collects the sends of one iteration of the loop. If they are few, and no earlier send
+of the process is unfinished, the loop publishes them itself, as far as it can without blocking
+(`celeriac._client.loop_publisher`). Otherwise it submits them to a thread. The thread publishes the sends that have
+arrived from all loops in one request, and then schedules one callback on each loop, which resumes the waiting
+coroutines. Concurrent senders therefore share a round trip or a transaction. Each still gets only the errors of its own
+messages, and is retried by its own policy.
 
 The number and the size of a loop's unfinished sends are bounded. Further senders wait until there is room.
 """
@@ -20,13 +22,16 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 
+from celeriac._client.loop_publisher import LoopPublisher, Prepare, ReplyWait
 from celeriac._client.loops import copy_error
 from celeriac._client.retry_policy import RETRY_CUTOFF_FRACTION, PublishRetries
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import Message
+from celeriac._core.model.ports.publishing import PendingPublish
 from celeriac._core.model.runs.context import get_current_run
 from celeriac._core.model.runs.waiting_sends import ALARM_WAIT_S, is_in_worker, send_for_others
 from celeriac._core.model.unconfirmed import SendProgress, unconfirmed_of
@@ -37,6 +42,9 @@ _BYTES_MAX = 64 * 1024 * 1024
 """The maximum size of pending bodies per loop, so that a broker outage cannot exhaust memory."""
 _BATCH_MAX = 1024
 """The maximum number of sends per publish, so that other users of the broker are not kept waiting."""
+_ON_LOOP_MAX = 128
+_ON_LOOP_BYTES_MAX = 128 * 1024
+"""More messages or bytes than these go to the thread, whose cost is then small beside that of their request."""
 _IDLE_S = 10.0
 """The thread exits after this long without messages."""
 _CLOSE_S = 5.0
@@ -54,6 +62,7 @@ class _PendingSend:
         "future",
         "messages",
         "progress",
+        "publish",
         "retries",
         "retry",
         "run",
@@ -69,6 +78,8 @@ class _PendingSend:
         self.size_bytes = sum(len(message.body) for message in messages)
         self.progress: SendProgress | None = None
         """Set by the first failed attempt."""
+        self.publish: PendingPublish | None = None
+        """The attempt that its loop has begun, until the thread finishes that."""
         self.retries = retries
         self.future = future
         self.buffer = buffer
@@ -80,7 +91,7 @@ class _PendingSend:
         self.retry = 0
         """The number of retries that have been scheduled."""
         self.began_at = 0.0
-        """The monotonic time of its submission to the thread, from which its timeout counts."""
+        """The monotonic time at which it has left its buffer, from which its timeout counts."""
         self.due_at = 0.0
         """The monotonic time of its next retry, if `will_retry` is set."""
 
@@ -107,10 +118,21 @@ class _PendingSend:
 
 
 class _LoopBuffer:
-    """The pending sends of one event loop. Used only on that loop's thread, and does not keep the loop alive."""
+    """The pending sends of one event loop. Used only on that loop's thread, and does not keep the loop alive.
 
-    def __init__(self, submit: Callable[[list[_PendingSend]], None]) -> None:
+    Args:
+        submit: Passes sends to the thread.
+        publish: Begins to publish sends on the loop, or returns None if they have to be submitted. The result of the
+            awaitable is True if they are stored, and False if the thread has taken over.
+    """
+
+    def __init__(
+        self,
+        submit: Callable[[list[_PendingSend]], None],
+        publish: Callable[[list[_PendingSend]], Awaitable[bool] | None],
+    ) -> None:
         self._submit = submit
+        self._publish = publish
         self._buffered: list[_PendingSend] = []
         """The sends made in the current iteration of the loop."""
         self._pending_count = 0
@@ -126,17 +148,38 @@ class _LoopBuffer:
         future: asyncio.Future[None] = loop.create_future()
         pending = _PendingSend(messages, retries, future, self)
         self._bytes += pending.size_bytes
-        buffered = self._buffered
-        buffered.append(pending)
-        if len(buffered) == 1:
-            # Runs after the callbacks that are ready now, so their sends join this batch.
-            loop.call_soon(self._flush)
+        self._buffered.append(pending)
+        if len(self._buffered) == 1:
+            try:
+                await self._publish_buffered(loop)
+            except BaseException:
+                future.cancel()  # as if the sender had been waiting for it
+                raise
         await future
 
-    def _flush(self) -> None:
+    async def _publish_buffered(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Publish the sends of this iteration, in the coroutine of the first."""
+        try:
+            await asyncio.sleep(0)  # the callbacks that are ready run first, so their sends join this batch
+        except BaseException:
+            if not loop.is_closed():
+                loop.call_soon(lambda: self._submit(self._take_buffered()))
+            raise
+
+        sends = self._take_buffered()
+        publishing = self._publish(sends)
+        if publishing is None:
+            self._submit(sends)
+        elif await publishing:
+            self.answer(sends)
+
+    def _take_buffered(self) -> list[_PendingSend]:
         sends = self._buffered
         self._buffered = []
-        self._submit(sends)
+        now = time.monotonic()
+        for pending in sends:
+            pending.began_at = now
+        return sends
 
     async def _wait_for_capacity(self, loop: asyncio.AbstractEventLoop) -> None:
         waiting: asyncio.Future[None] = loop.create_future()
@@ -178,17 +221,25 @@ class _LoopBuffer:
 class AsyncProducer:
     """The publisher for the coroutines of all event loops that send through one `MessageProducer`.
 
-    That producer creates it at the first asynchronous send. It publishes on its own thread, which starts when there is
-    something to send and exits after some seconds without messages.
+    That producer creates it at the first asynchronous send. Its thread starts when there is something for it to
+    publish, and exits after some seconds without messages.
 
     Args:
         publish: Makes one attempt to publish messages. May block.
         on_sent: Called with the published messages. Must not raise.
+        prepare: Returns a publish for an event loop, or None if `publish` and `on_sent` have to run on the thread.
     """
 
     def __init__(
-        self, publish: Callable[[Sequence[Message]], None], on_sent: Callable[[Sequence[Message]], None]
+        self,
+        publish: Callable[[Sequence[Message]], None],
+        on_sent: Callable[[Sequence[Message]], None],
+        prepare: Prepare,
     ) -> None:
+        self._prepare = prepare
+        self._loop_publisher = LoopPublisher(self._prepare_if_idle)
+        self._submitted_count = 0
+        """The number of sends that the thread has yet to finish."""
         self._publish_once = publish
         self._on_sent = on_sent
         self._buffers: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopBuffer] = weakref.WeakKeyDictionary()
@@ -214,15 +265,38 @@ class AsyncProducer:
         loop = asyncio.get_running_loop()
         buffer = self._buffers.get(loop)
         if buffer is None:
-            buffer = _LoopBuffer(self._submit)
+            buffer = _LoopBuffer(self._submit, partial(self._publish_on_loop, ReplyWait(loop)))
             self._buffers[loop] = buffer
         await buffer.send(loop, messages, retries)
 
-    def _submit(self, sends: list[_PendingSend]) -> None:
-        now = time.monotonic()
+    def _publish_on_loop(self, wait: ReplyWait, sends: list[_PendingSend]) -> Awaitable[bool] | None:
+        """See the argument `publish` of `_LoopBuffer`."""
+        messages: list[Message] = []
+        size_bytes = 0
+        has_cancelled = False
         for pending in sends:
-            pending.began_at = now
+            messages += pending.messages
+            size_bytes += pending.size_bytes
+            has_cancelled = has_cancelled or pending.future.cancelled()
+
+        if has_cancelled or len(messages) > _ON_LOOP_MAX or size_bytes > _ON_LOOP_BYTES_MAX:
+            return None
+        return self._loop_publisher.publish(wait, messages, partial(self._enqueue, sends))
+
+    def _prepare_if_idle(self, messages: Sequence[Message], wake: Callable[[], None]) -> PendingPublish | None:
+        """Prepare a publish for a loop, unless it would overtake the sends that the thread has."""
+        return None if self._submitted_count else self._prepare(messages, wake)
+
+    def _submit(self, sends: list[_PendingSend]) -> None:
+        """Pass sends to the thread, behind those that a loop is publishing."""
+        self._loop_publisher.hand_over()
+        self._enqueue(sends, None)
+
+    def _enqueue(self, sends: list[_PendingSend], publish: PendingPublish | None) -> None:
+        for pending in sends:
+            pending.publish = publish
         with self._lock:
+            self._submitted_count += len(sends)
             self._arriving.put(sends)
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="celeriac-async-producer", daemon=True)
@@ -230,6 +304,7 @@ class AsyncProducer:
 
     def close(self) -> None:
         """Wait a bounded time for pending publishes. The producer remains usable afterwards."""
+        self._loop_publisher.hand_over()
         with self._lock:
             thread = self._thread
             if thread is not None:
@@ -279,8 +354,11 @@ class AsyncProducer:
         for pending in sends:
             pending.will_retry = False
 
-        # Cancelled sends have no waiter and need not be published.
-        sent = [pending for pending in sends if not pending.future.cancelled()]
+        # Cancelled sends have no waiter and need not be published, unless a loop has begun to.
+        begun = [pending for pending in sends if pending.publish is not None]
+        sent = [pending for pending in sends if pending.publish is None and not pending.future.cancelled()]
+        if begun:
+            self._publish_batch(begun)
         for start in range(0, len(sent), _BATCH_MAX):
             self._publish_batch(sent[start : start + _BATCH_MAX])
 
@@ -291,6 +369,8 @@ class AsyncProducer:
             else:
                 answers.setdefault(pending.buffer, []).append(pending)
 
+        with self._lock:
+            self._submitted_count -= sum(map(len, answers.values()))
         for buffer, loop_sends in answers.items():
             try:
                 loop_sends[0].future.get_loop().call_soon_threadsafe(buffer.answer, loop_sends)
@@ -337,9 +417,16 @@ class AsyncProducer:
 
     def _try_publish(self, sends: Sequence[_PendingSend]) -> BaseException | None:
         messages = [message for pending in sends for message in pending.messages]
+        begun = sends[0].publish
+        for pending in sends:
+            pending.publish = None
+
         self._publishing = sends
         try:
-            self._publish_once(messages)
+            if begun is None:
+                self._publish_once(messages)
+            else:
+                begun.finish()
         except BaseException as exc:  # noqa: BLE001 - raised where it is waited for
             self._drop_confirmed(sends, set(unconfirmed_of(exc, len(messages))))
             return exc

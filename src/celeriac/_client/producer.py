@@ -57,6 +57,7 @@ from celeriac._core.system.processes import retain_heap
 
 if TYPE_CHECKING:
     from celeriac._client.async_producer import AsyncProducer
+    from celeriac._core.model.ports.publishing import PendingPublish
     from celeriac._settings.addresses import BrokerAddress
 
 T = TypeVar("T")
@@ -620,7 +621,7 @@ class MessageProducer:
 
         with self._lock:
             if self._async_producer is None:
-                self._async_producer = AsyncProducer(self._publish_once, self._notify_sent)
+                self._async_producer = AsyncProducer(self._publish_once, self._notify_sent, self._prepare_publish)
             return self._async_producer
 
     def is_unsent(self, task_ids: Collection[str]) -> bool:
@@ -755,6 +756,14 @@ class MessageProducer:
         if self.on_sending is not None:
             self.on_sending()
         broker.publish(messages if self.offload_bodies is None else self.offload_bodies(messages))
+
+    def _prepare_publish(self, messages: Sequence[Message], wake: Callable[[], None]) -> PendingPublish | None:
+        """See `Broker.prepare_publish`. Return None if a step before or after the broker's own may block."""
+        broker = self._broker
+        has_hooks = self.on_sending is not None or self.on_sent is not None or self.offload_bodies is not None
+        if broker is None or has_hooks or time.monotonic() >= self._mark_due_at:
+            return None
+        return broker.prepare_publish(messages, wake)
 
     def _notify_sent(self, messages: Sequence[Message]) -> None:
         if self.on_sent is not None:

@@ -236,7 +236,7 @@ def test_cancelling_a_sender_as_capacity_frees_up_does_not_block_the_others(monk
 
     async def main():
         loop, taken = asyncio.get_running_loop(), []
-        gate = async_producer._LoopBuffer(taken.extend)
+        gate = async_producer._LoopBuffer(taken.extend, publish=lambda _sends: None)
         sending = [asyncio.ensure_future(gate.send(loop, (message,), NO_RETRIES)) for _ in range(3)]
         await asyncio.sleep(0)
         await asyncio.sleep(0)

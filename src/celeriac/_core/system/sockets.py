@@ -7,7 +7,7 @@ import sys
 import threading
 import time
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 if sys.platform == "win32":
     from celeriac._core.system.windows import sockets as _side
@@ -30,6 +30,8 @@ READABLE = 1
 """The event mask for `Poller.register`."""
 READABLE_EXCLUSIVE = READABLE | 1 << 28
 """Like `READABLE`, but Linux wakes only one of the processes that wait."""
+_READABLE_ONCE = READABLE | 1 << 30
+_RELAY_EVENTS_MAX = 8
 
 _KEEPALIVE_IDLE_S = 10
 _KEEPALIVE_INTERVAL_S = 5
@@ -88,6 +90,37 @@ class Poller(Protocol):
 def new_poller() -> Poller:
     """Return an empty `Poller`."""
     return select.epoll() if hasattr(select, "epoll") else _ThreadPoller()
+
+
+class ReadableRelay:
+    """A descriptor that becomes readable in place of another, which any thread may close meanwhile.
+
+    It is closed when the object is freed.
+    """
+
+    def __init__(self) -> None:
+        self._epoll = cast("Any", select).epoll()
+
+    def fileno(self) -> int:
+        """Return the descriptor to wait for."""
+        return int(self._epoll.fileno())
+
+    def watch_once(self, fd: int) -> None:
+        """Be readable when `fd` is, until `clear`. Nothing happens if `fd` is closed or cannot be watched."""
+        try:
+            self._epoll.modify(fd, _READABLE_ONCE)
+        except OSError:  # it is not in the set yet
+            with suppress(OSError):
+                self._epoll.register(fd, _READABLE_ONCE)
+
+    def clear(self) -> None:
+        """Stop watching the descriptors that are readable."""
+        self._epoll.poll(0, _RELAY_EVENTS_MAX)
+
+
+def has_relays() -> bool:
+    """Return whether there is a `ReadableRelay` here. It needs epoll, which the patches of green pools remove."""
+    return hasattr(select, "epoll")
 
 
 class _ThreadPoller:

@@ -10,7 +10,7 @@ import secrets
 import threading
 import time
 import uuid
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from celeriac._core.model.message import Message
 from celeriac._core.model.stores.essential import is_essential
@@ -21,6 +21,7 @@ from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.exchanges import RedisExchanges
 from celeriac.adapters.redis.keys import TAG_SENDER_CHARS, RedisKeys
 from celeriac.adapters.redis.lanes import has_entry, with_entry
+from celeriac.adapters.redis.pending_publish import RedisPendingPublish
 from celeriac.adapters.redis.sends import REQUEST_BYTES_MAX, PendingSend
 from celeriac.adapters.redis.writer import MessageWriter
 
@@ -40,10 +41,12 @@ class RedisPublisher:
         keys: RedisKeys,
         exchanges: RedisExchanges,
     ) -> None:
+        self._shared = shared
         self._keys = keys
         self.exchanges = exchanges
         self._writer = MessageWriter(shared, keys, exchanges)
         self._bulk_writer = MessageWriter(bulk, keys, exchanges)
+        self._loop_writer = MessageWriter(shared, keys, exchanges)
         self._number = 0
         self.due_times: dict[str, float] = {}
         """By queue, the earliest known time at which a delayed message is due (wall clock).
@@ -66,6 +69,20 @@ class RedisPublisher:
         if not messages:
             return
 
+        send = self._send_of(messages)
+        queue = self._writer.queue
+        # A signal handler or a finalizer may publish while its own thread is in the middle of a request on the shared
+        # connection. It cannot wait for that request to end, so it uses the bulk connection too.
+        if send.size_bytes >= REQUEST_BYTES_MAX or self._shared.is_held_by(send.thread) or queue.is_led_by(send.thread):
+            queue = self._bulk_writer.queue
+        queue.complete(send)
+
+    def prepare(self, messages: Sequence[Message], wake: Callable[[], None]) -> RedisPendingPublish:
+        """Return a publish that does as `store` for an event loop. See `Broker.prepare_publish`."""
+        return RedisPendingPublish(self._loop_writer, self._send_of, messages, wake)
+
+    def _send_of(self, messages: Sequence[Message]) -> PendingSend:
+        """Encode the envelopes of a batch. Raises `BrokerRejected`."""
         number = self._next_number()
         # The delivery tags of batch 0x2a end in "-2a", "-2a-1", "-2a-2" and so on.
         tag = f"{self._client}-{number:x}"
@@ -81,13 +98,7 @@ class RedisPublisher:
             size_bytes += len(envelope)
             has_lanes = has_lanes or has_entry(message)  # true for a lane, and also for the priority "high"
 
-        queue = self._writer.queue
-        thread = threading.get_ident()
-        # A signal handler or a finalizer may publish while its own thread is in the middle of a request on the shared
-        # connection. It cannot wait for that request to end, so it uses the bulk connection too.
-        if size_bytes >= REQUEST_BYTES_MAX or queue.is_led_by(thread):
-            queue = self._bulk_writer.queue
-        queue.complete(PendingSend(rows, number, size_bytes, has_lanes, time.monotonic(), thread, is_essential()))
+        return PendingSend(rows, number, size_bytes, has_lanes, time.monotonic(), threading.get_ident(), is_essential())
 
     def encode(self, message: Message) -> tuple[str, bytes]:
         """Return a message's list key and envelope. Raises `BrokerRejected`."""

@@ -53,6 +53,11 @@ class PendingSend(Struct, eq=False):
     wakeup: threading.Lock | None = None
     """Locked while its caller has to wait."""
 
+    @property
+    def needs_script(self) -> bool:
+        """Whether it has to be stored by ``publish.lua``."""
+        return self.has_lanes or self.is_essential
+
     def pushes(self) -> list[Command]:
         """Return one LPUSH for each list. Consumers pop at the other end, so they get the messages in order."""
         if len(self.rows) == 1:
@@ -81,6 +86,8 @@ class StoreRequest(Struct):
     """The value that the request writes to the writer's marker key, by which it can be recognized as stored."""
     deadline: float
     """The monotonic time by which their outcome has to be known."""
+    first_attempt_s: float
+    """The timeout of its first attempt. The rest of its time is for recovering from a lost reply."""
     is_in_doubt: bool = False
     """Whether its messages may be stored in spite of an error."""
     is_refused: bool = False

@@ -24,12 +24,14 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from copy import copy
-from functools import lru_cache, partial
+from functools import lru_cache
 from itertools import islice
 from typing import Any, cast
+
+from msgspec import Struct
 
 from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
@@ -46,7 +48,7 @@ _MARKER_EXTRA_S = 10
 _ONE_PACKET_BYTES = 1300
 """Two small commands arrive in one packet or not at all. Larger ones may be split, so they need a transaction."""
 _FIRST_SHARE = 0.6
-"""The share of the publish timeout for the first attempt. The rest is for recovering from a lost reply."""
+"""The share of the publish timeout for the first attempt."""
 _SLOWEST_BYTES_PER_S = 10_000_000
 """The timeout of a large message or batch grows by its transfer time at this speed."""
 _SLOWEST_IN_LANES_PER_S = 2000
@@ -56,18 +58,34 @@ _POLLED_REFRESH_S = 1.0
 """Interval at which a producer refreshes the set of polled lists, which need wakeups."""
 
 
+class RequestPlan(Struct, gc=False):
+    """The commands of one attempt at a request, and what is needed to judge their replies."""
+
+    commands: Sequence[Command]
+    data: bytes
+    """The commands in Redis's wire format (RESP) if there is a fast way to encode them, or else empty."""
+    errors_seen: int
+    """The connection's count of error replies. The replies need to be searched only if it has changed."""
+    pushes: Sequence[Command] = ()
+    push_at: int = 0
+    """The index of the reply to the push, the transaction or the script."""
+    refresh_at: int | None = None
+    """The index of the reply that has the polled lists, if they were asked for."""
+
+
 class MessageWriter:
     """The object that stores new messages through one Redis connection, one request at a time.
 
     `RedisPublisher` creates one for ordinary sends and one for large ones. Callers do not pass sends to it directly,
-    but to its `queue`, which calls back with the sends that share the next request.
+    but to its `queue`, which calls back with the sends that share the next request. A further one serves event
+    loops, which take the steps of a request one by one (`celeriac.adapters.redis.pending_publish`).
 
     Args:
         exchanges: Knows which queues belong to a single worker.
     """
 
     def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, exchanges: RedisExchanges) -> None:
-        self._shared = shared
+        self.shared = shared
         self._keys = keys
         self._exchanges = exchanges
         self._marker_s = int(shared.address.timeout_s) + _MARKER_EXTRA_S
@@ -92,8 +110,8 @@ class MessageWriter:
         Raises:
             StoreRejected: A queue name is reserved. Messages stored under it would disrupt all clients.
         """
-        if self._generation != self._shared.generation:
-            self._generation = self._shared.generation
+        if self._generation != self.shared.generation:
+            self._generation = self.shared.generation
             self._declared = set()
         fresh = [queue for queue in queues if queue not in self._declared and not self._exchanges.is_transient(queue)]
         if not fresh:
@@ -119,16 +137,16 @@ class MessageWriter:
             if request is not None and not request.is_refused:
                 # The previous leader was interrupted during this request, so it is treated as if its reply were lost.
                 sends = request.sends
-                text = f"{self._shared.conn.where} did not answer in time"
+                text = f"{self.shared.conn.where} did not answer in time"
                 self._confirm_or_resend(request, connection_error(text, maybe_done=True))
             elif timeout_s := self._timeout_s(sends):
-                request = StoreRequest(sends, sends[0].number, time.monotonic() + timeout_s)
-                self._make_request(request, timeout_s)
+                request = self._new_request(sends, timeout_s)
+                self._make_request(request)
             else:
                 # The oldest send has used up its time while it waited behind a request that got no reply.
                 sends = sends[:1]  # the others were called later
                 sends[0].error = StoreUnavailable(
-                    f"{self._shared.conn.where or 'Redis'} did not answer in time; try again"
+                    f"{self.shared.conn.where or 'Redis'} did not answer in time; try again"
                 )
         except STORE_ERRORS as exc:
             assert request is not None
@@ -148,52 +166,71 @@ class MessageWriter:
 
     def _timeout_s(self, sends: Sequence[PendingSend]) -> float:
         """Return the time that is left for a request, or 0 if that is too little."""
-        timeout_s = self._shared.address.timeout_s
+        timeout_s = self.shared.address.timeout_s
         called_at = sends[0].called_at
         if self._unanswered_at > called_at:  # the wait behind a request that got no reply counts
             timeout_s -= time.monotonic() - called_at
             if timeout_s < _PAUSE_S:
                 return 0.0
         for send in sends:
-            timeout_s += send.size_bytes / _SLOWEST_BYTES_PER_S
-            if send.has_lanes:
-                timeout_s += len(send.rows) / _SLOWEST_IN_LANES_PER_S
+            timeout_s += _transfer_s(send)
         return timeout_s
 
-    def _make_request(self, request: StoreRequest, timeout_s: float) -> None:
+    def new_request(self, send: PendingSend) -> StoreRequest:
+        """Return the request of a send that has not waited for another."""
+        return self._new_request((send,), self.shared.address.timeout_s + _transfer_s(send))
+
+    def _new_request(self, sends: Sequence[PendingSend], timeout_s: float) -> StoreRequest:
         # A large request has a longer timeout, and the marker has to outlive it.
         if timeout_s > self._marker_s - _MARKER_EXTRA_S + 1:
             self._marker_s = int(timeout_s) + _MARKER_EXTRA_S
+        return StoreRequest(sends, sends[0].number, time.monotonic() + timeout_s, _FIRST_SHARE * timeout_s)
+
+    def _make_request(self, request: StoreRequest) -> None:
         for send in request.sends:
             send.request = request
         try:
-            self._send(request, _FIRST_SHARE * timeout_s)
+            self._send(request, request.first_attempt_s)
         except StoreUnavailable as exc:
-            self._unanswered_at = request.deadline
-            if not exc.maybe_done:
-                raise
-            self._confirm_or_resend(request, exc)
+            self.recover(request, exc)
+
+    def recover(self, request: StoreRequest, error: StoreUnavailable, client_id: int = 0) -> None:
+        """After a failed first attempt, raise `error` if nothing was stored, or else find out and store what is missing.
+
+        `client_id` is that of the connection that has carried the attempt, if it may not be the latest.
+        """
+        self._unanswered_at = request.deadline
+        if not error.maybe_done:
+            raise error
+        self._confirm_or_resend(request, error, client_id)
 
     # ---------------------------------------------------------------- requests
 
     def _send(self, request: StoreRequest, timeout_s: float) -> None:
         """Store the messages of a request and its marker."""
-        for send in request.sends:
-            if send.has_lanes or send.is_essential:
-                self._send_with_script(request, timeout_s)
-                return
-        self._send_to_lists(request, timeout_s)
+        sends = request.sends
+        if len(sends) > 1 or self.needs_declaration(sends[0]):
+            deadline = time.monotonic() + timeout_s
+            self._declare_apart(sends, timeout_s)
+            timeout_s = max(deadline - time.monotonic(), 0.001)
+        plan = self.plan(request)
+        self.judge(request, plan, self.shared.write(plan.commands, timeout_s, plan.data))
 
-    def _send_to_lists(self, request: StoreRequest, timeout_s: float) -> None:
-        """Store a request without lanes, in one write."""
-        shared = self._shared
-        is_shared = len(request.sends) > 1
+    def needs_declaration(self, send: PendingSend) -> bool:
+        """Return whether a send that is alone needs a request that declares its queues, before the one of `plan`."""
+        if not send.needs_script:
+            return False
+        declared = self._declared if self._generation == self.shared.generation else ()
+        return any(queue not in declared and not self._exchanges.is_transient(queue) for queue, _, _ in send.rows)
+
+    def plan(self, request: StoreRequest) -> RequestPlan:
+        """Return the commands that store a request in one write. They must be sent, as they may declare queues."""
         pushes: list[Command] = []
         for send in request.sends:
+            if send.needs_script:
+                return self._plan_script(request)
             pushes += send.pushes()
 
-        if is_shared:
-            self._declare_apart(partial(self._undeclared, pushes), timeout_s)
         commands, push_at, data = self._storing_commands(pushes, request.number)
         storing_count = len(commands)
 
@@ -207,30 +244,51 @@ class MessageWriter:
 
         if data and len(commands) > storing_count:
             data += pack(commands[storing_count:])
+        return RequestPlan(commands, data, self.shared.conn.errors_seen, pushes, push_at, refresh_at)
 
-        # The connection counts error replies, so the replies need to be searched only if that count changes.
-        errors = shared.conn.errors_seen
-        replies = shared.write(commands, timeout_s, data)
+    def _plan_script(self, request: StoreRequest) -> RequestPlan:
+        """Plan one script, which checks the lists before it writes."""
+        is_essential = all(send.is_essential for send in request.sends)
+        values = [each for send in request.sends for row in send.rows for each in row]
+        arguments = [request.number, self._marker_s, int(is_essential), *values]
+        store = script("publish").command([self._keys.own_prefix, self._marker], arguments)
+        return RequestPlan((store,), b"", self.shared.conn.errors_seen)
+
+    def needs_further_request(self, plan: RequestPlan, replies: Sequence[Any]) -> bool:
+        """Return whether `judge` may raise or use the connection, to undo a push or to send a missed wakeup."""
+        if self.shared.conn.errors_seen != plan.errors_seen:
+            return True
+        return plan.refresh_at is not None and not self._polled_lists.issuperset(replies[plan.refresh_at])
+
+    def judge(self, request: StoreRequest, plan: RequestPlan, replies: Sequence[Any]) -> None:
+        """Raise the error that the replies to a plan report, after removing what the request has stored."""
         try:
-            if shared.conn.errors_seen != errors:
-                self._check(replies, push_at)
+            if self.shared.conn.errors_seen != plan.errors_seen:
+                self._check(replies, plan.push_at)
         except STORE_ERRORS:
             self._generation = -1  # the declarations in this request may have failed too
             # A list is the reply of a transaction that has run, and shows which pushes have failed. Only a shared
             # request with such a reply can fail in part.
-            if not (is_shared and isinstance(replies[push_at], list)):
-                self._roll_back(pushes, replies[push_at])
+            response = replies[plan.push_at]
+            if not (len(request.sends) > 1 and isinstance(response, list)):
+                self._roll_back(plan.pushes, response)
                 raise
-            self._fail_refused(request.sends, replies[push_at])
+            self._fail_refused(request.sends, response)
 
-        if refresh_at is not None:
-            self._refresh_polled_lists(replies[refresh_at], pushes)
+        if plan.refresh_at is not None:
+            self._refresh_polled_lists(replies[plan.refresh_at], plan.pushes)
 
-    def _declare_apart(self, declarations: Callable[[], Sequence[Command]], timeout_s: float) -> None:
-        """Declare queues in a request of their own, so that nothing is stored if that fails."""
+    def _declare_apart(self, sends: Sequence[PendingSend], timeout_s: float) -> None:
+        """Declare the queues of sends in a request of their own, so that nothing is stored if that fails."""
         try:
-            if commands := declarations():
-                check_replies(self._shared.run(commands, timeout_s), self._shared.conn.where)
+            if any(send.needs_script for send in sends):
+                commands = self.declare({queue for send in sends for queue, _, _ in send.rows})
+            else:
+                commands = self._undeclared([push for send in sends for push in send.pushes()])
+            if all(send.is_essential for send in sends):
+                commands = [self._keys.even_when_full(*cast("Any", each)) for each in commands]
+            if commands:
+                check_replies(self.shared.run(commands, timeout_s), self.shared.conn.where)
         except BaseException:
             self._generation = -1
             raise
@@ -242,7 +300,7 @@ class MessageWriter:
             pushes = send.pushes()
             own = list(islice(remaining, len(pushes)))
             try:
-                check_replies(own, self._shared.conn.where)
+                check_replies(own, self.shared.conn.where)
             except STORE_ERRORS as exc:
                 send.error = exc
                 self._roll_back(pushes, own)
@@ -262,7 +320,7 @@ class MessageWriter:
         commands: list[Command] = [("MULTI",), *pushes, mark, ("EXEC",)] if is_transaction else [first, mark]
         push_at = len(commands) - 1 if is_transaction else 0
 
-        is_one_declared_push = is_single and self._shared.generation == self._generation and list_key in self._declared
+        is_one_declared_push = is_single and self.shared.generation == self._generation and list_key in self._declared
         if is_one_declared_push:
             return commands, push_at, self._pack_single(list_key, envelope, number, is_transaction)
         declarations = self._undeclared(pushes)
@@ -276,28 +334,7 @@ class MessageWriter:
         late = self._wakeups(pushes, self._polled_lists - known)
         if late:
             with suppress(*STORE_ERRORS):
-                self._shared.run(late)
-
-    def _send_with_script(self, request: StoreRequest, timeout_s: float) -> None:
-        """Store a request with one script, which checks the lists before it writes."""
-        shared = self._shared
-        number = request.number
-        rows = [row for send in request.sends for row in send.rows]
-        deadline = time.monotonic() + timeout_s
-        is_essential = all(send.is_essential for send in request.sends)
-        arguments = [number, self._marker_s, int(is_essential), *(each for row in rows for each in row)]
-        store = script("publish").command([self._keys.own_prefix, self._marker], arguments)
-
-        def declarations() -> list[Command]:
-            commands = self.declare({queue for queue, _, _ in rows})
-            return [self._keys.even_when_full(*cast("Any", each)) for each in commands] if is_essential else commands
-
-        self._declare_apart(declarations, timeout_s)
-        try:
-            shared.call_write(*store, timeout_s=max(deadline - time.monotonic(), 0.001))
-        except STORE_ERRORS:
-            self._generation = -1
-            raise
+                self.shared.run(late)
 
     def _pack_single(self, list_key: str, envelope: bytes, number: int, is_transaction: bool) -> bytes:
         """Return the RESP encoding of one push and its marker, in a fifth of the time that `pack` takes."""
@@ -307,7 +344,7 @@ class MessageWriter:
     def _undeclared(self, pushes: Sequence[Command]) -> list[Command]:
         """Return the commands that declare the queues of a batch, or none if all its lists are declared."""
         declared = self._declared
-        generation = self._shared.generation
+        generation = self.shared.generation
         if generation == self._generation and all(push[1] in declared for push in pushes):
             return []
         commands: list[Command] = []
@@ -322,7 +359,7 @@ class MessageWriter:
         """Raise the first error among the replies up to `at`, which is that of the push or of the transaction."""
         response = replies[at]
         of_pushes = response if isinstance(response, list) else [response]
-        check_replies([*replies[:at], *of_pushes], self._shared.conn.where)
+        check_replies([*replies[:at], *of_pushes], self.shared.conn.where)
 
     def _roll_back(self, pushes: Sequence[Command], response: Any) -> None:
         """Remove the stored part of a failed batch. Redis continues after a failed command, even in a transaction."""
@@ -331,20 +368,20 @@ class MessageWriter:
         back = [("LREM", list_key, 1, envelope) for _, list_key, *envelopes in stored for envelope in envelopes]
         if back:
             with suppress(*STORE_ERRORS):  # the caller gets the original error
-                self._shared.run(back)
+                self.shared.run(back)
 
-    def _confirm_or_resend(self, request: StoreRequest, cause: StoreUnavailable) -> None:
+    def _confirm_or_resend(self, request: StoreRequest, cause: StoreUnavailable, client_id: int = 0) -> None:
         """After a lost reply, check whether the request was stored and resend it if not."""
         number = request.number
         deadline = request.deadline
-        old_id = self._shared.conn.client_id
+        old_id = client_id or self.shared.conn.client_id
         while (left_s := deadline - time.monotonic()) > 0:
             try:
                 request.is_in_doubt = True
                 # A request still in transit on the abandoned connection must not arrive after the check.
                 self._kill_connection(old_id, left_s)
                 left_s = max(deadline - time.monotonic(), 0.001)
-                marker = self._shared.call_write("GET", self._marker, timeout_s=left_s)  # the replicas may lack it
+                marker = self.shared.call_write("GET", self._marker, timeout_s=left_s)  # the replicas may lack it
                 if marker is not None and int(marker) == number:
                     return
 
@@ -354,7 +391,7 @@ class MessageWriter:
             except StoreUnavailable as exc:
                 cause = exc
                 if exc.maybe_done:
-                    old_id = self._shared.conn.client_id  # this attempt may be in transit too
+                    old_id = self.shared.conn.client_id  # this attempt may be in transit too
                 time.sleep(min(_PAUSE_S, max(0.0, deadline - time.monotonic())))
 
         cause.maybe_sent = True
@@ -364,9 +401,9 @@ class MessageWriter:
         """Kill an earlier connection of this publisher. Its name is checked, because a restarted server reuses ids."""
         if not self._can_kill:
             return
-        (response,) = self._shared.run((("CLIENT", "LIST", "ID", client_id),), timeout_s)
-        if isinstance(response, bytes) and f" name={self._shared.conn.name} ".encode() in response:
-            (response,) = self._shared.run((("CLIENT", "KILL", "ID", client_id),), timeout_s)
+        (response,) = self.shared.run((("CLIENT", "LIST", "ID", client_id),), timeout_s)
+        if isinstance(response, bytes) and f" name={self.shared.conn.name} ".encode() in response:
+            (response,) = self.shared.run((("CLIENT", "KILL", "ID", client_id),), timeout_s)
         # If the server does not allow listing or killing clients, a task may be stored twice.
         if type(response) is ServerError and isinstance(translate_error(response), StoreMisconfigured):
             self._can_kill = False
@@ -375,6 +412,12 @@ class MessageWriter:
         """Return the commands that wake the consumers of those lists of a batch that are in `polled`."""
         list_keys = dict.fromkeys(str(push[1]).encode() for push in pushes)
         return [("PUBLISH", self._keys.wakeup_channel, list_key) for list_key in list_keys if list_key in polled]
+
+
+def _transfer_s(send: PendingSend) -> float:
+    """Return the seconds by which a send lengthens the timeout of its request."""
+    in_lanes_s = len(send.rows) / _SLOWEST_IN_LANES_PER_S if send.has_lanes else 0.0
+    return send.size_bytes / _SLOWEST_BYTES_PER_S + in_lanes_s
 
 
 @lru_cache(maxsize=256)

@@ -14,8 +14,9 @@ import random
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar, cast
 from urllib.parse import unquote
 
 import sqlalchemy as sa
@@ -37,9 +38,12 @@ from celeriac.adapters.sql.deadlines import Timeout, WatchedCall, current_call, 
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
 from celeriac.adapters.sql.pool import SqlPool, shared_pool
 from celeriac.adapters.sql.poolers import greeter
-from celeriac.adapters.sql.stalls import CommitsStalled, await_stalled_commits, limit_mysql_lock_waits
+from celeriac.adapters.sql.stalls import CommitsStalled, await_stalled_commits, limit_mysql_lock_waits, may_write
 from celeriac.adapters.sql.statements import SqlAttempt, array_parameter, use_pipelines
 from celeriac.adapters.sql.tls import LIBPQ_DRIVERS, DatabaseTls
+
+if TYPE_CHECKING:
+    from celeriac.adapters.sql.pipeline import RoundTrip
 
 T = TypeVar("T")
 Row = dict[str, Any]
@@ -70,13 +74,30 @@ _SKIPS_ROLLBACK = "skip_autocommit_rollback" in inspect.signature(DefaultDialect
 _Mode = Literal["read", "execute", "write"]
 
 
+class OpenCall(NamedTuple):
+    """The first attempt of a call, which an event loop has begun with `Database.begin`."""
+
+    pool: SqlPool
+    generation: int
+    """That of the pool when the connection was taken."""
+    attempt: SqlAttempt
+    round_trip: RoundTrip
+    body: Callable[..., object]
+    args: Sequence[Any]
+    began_at: float
+
+
 class _Call(WatchedCall):
     """A call with its timeouts for connecting and for its own statements, and the progress of its current attempt."""
 
-    __slots__ = ("attempts", "connecting_s", "has_started", "is_committing", "is_lost", "running_s")
+    __slots__ = ("attempts", "begun", "connecting_s", "has_started", "is_committing", "is_lost", "running_s")
 
-    def __init__(self, running_s: float, connecting_s: float) -> None:
+    def __init__(self, running_s: float, connecting_s: float, begun: OpenCall | None) -> None:
         super().__init__(connecting_s)
+        self.begun = begun
+        """Takes the place of the first attempt."""
+        if begun is not None:
+            self.seen_at = begun.began_at
         self.running_s = running_s
         self.connecting_s = connecting_s
         self.attempts = 0
@@ -145,6 +166,12 @@ class Database:
         if pool is None:
             raise StoreUnavailable(f"{self.description} is closed; call open() first")
         return pool
+
+    @property
+    def has_pipelines(self) -> bool:
+        """Whether the database is open, with a driver whose connections can have a pipeline."""
+        pool = self._pool
+        return pool is not None and pool.engine.driver == "psycopg"
 
     def check_open(self) -> sa.Engine:
         """Return the engine. Raises StoreUnavailable unless the database is open."""
@@ -268,8 +295,38 @@ class Database:
         """Return ``body(connection, *args)`` after committing it as one transaction."""
         return self._run(body, args, "write", timeout or self._growing_timeout)
 
+    def begin(self, body: Callable[..., object], *args: Any) -> OpenCall | None:
+        """Prepare `execute` for an event loop, on the kept connection. Return None if a step may block or raise.
+
+        The body must suit `SqlAttempt.queue`. The caller advances the round trip, and then either passes the connection
+        to `SqlPool.keep`, or the call to `finish`.
+        """
+        pool = self._pool
+        if pool is None or "join_caller" in self._options or pool.has_timed_out():
+            return None
+        generation = pool.generation
+        conn = pool.take_kept()
+        if conn is None:
+            return None
+
+        now = time.monotonic()
+        attempt = SqlAttempt(conn, self.family, is_write=True, may_pipeline=True)
+        pipeline = attempt.pipeline
+        if pipeline is not None and not pipeline.is_in_transaction and may_write(conn) and not _may_be_dead(conn, now):
+            conn.info["used_at"] = now
+            with suppress(sa_exc.SQLAlchemyError, ValueError):  # `execute` meets the same error
+                return OpenCall(pool, generation, attempt, attempt.queue(body, args), body, args, now)
+        pool.put_back(conn)
+        return None
+
+    def finish(self, begun: OpenCall, timeout: Timeout) -> None:
+        """Continue a call of `begin` as `execute` would, wherever its round trip is."""
+        self._run(begun.body, begun.args, "execute", timeout, begun)
+
     @shielded
-    def _run(self, body: Callable[..., T], args: Sequence[Any], mode: _Mode, timeout: Timeout) -> T:
+    def _run(
+        self, body: Callable[..., T], args: Sequence[Any], mode: _Mode, timeout: Timeout, begun: OpenCall | None = None
+    ) -> T:
         # With ``django://``, the body may have to run in the caller's own transaction. It then has no timeout and is
         # not repeated.
         join = self._options.get("join_caller")
@@ -280,12 +337,12 @@ class Database:
             except (sa_exc.SQLAlchemyError, ValueError) as exc:
                 raise self.error(exc) from exc
 
-        pool = self.pool
+        pool = self.pool if begun is None else begun.pool
         # A timeout that may grow is remembered for each body, and doubles whenever that body times out.
         code = getattr(body, "__code__", type(body))
         may_grow = timeout.max_s > timeout.first_s
         running_s = self._grown_s.get(code, timeout.first_s) if may_grow else timeout.first_s
-        call = _Call(running_s, connecting_s=min(timeout.first_s, self._timeout_s))
+        call = _Call(running_s, connecting_s=min(timeout.first_s, self._timeout_s), begun=begun)
 
         with pool.watching(call):
             while True:
@@ -339,46 +396,62 @@ class Database:
         call.is_committing = False
         call.limit_s = call.connecting_s
 
-        # The generation changes when the pool gives up all its connections. This one is then closed after the attempt.
-        generation = pool.generation
         # After a recent timeout, a table may be locked. Every call then runs in a transaction, because only that has a
         # lock timeout, without which each repeat would leave a session waiting on the server. The pipeline is not used
         # either, because it sends the COMMIT ahead, which would leave the outcome of each timeout in doubt.
         may_be_locked = self.family == POSTGRESQL and pool.has_timed_out()
         in_transaction = mode == "write" or may_be_locked
 
-        with pool.connect(call.limit_s) as conn:
-            host = conn.info.get("host")
+        # The generation changes when the pool gives up all its connections. This one is then closed after the attempt.
+        begun = call.begun if call.attempts == 1 else None
+        if begun is None:
+            generation = pool.generation
+            conn = pool.connect(call.limit_s)
             attempt = SqlAttempt(conn, self.family, is_write=mode != "read", may_pipeline=not may_be_locked)
-            try:
-                call.socket = conn.info.get("socket")
+        else:
+            generation = begun.generation
+            attempt = begun.attempt
+            conn = attempt.conn
+
+        host = conn.info.get("host")
+        try:
+            call.socket = conn.info.get("socket")
+            if begun is None:
                 _ping_if_idle(conn, call)
-                call.limit_s = call.running_s
-                call.has_started = True
+            call.limit_s = call.running_s
+            call.has_started = True
+            if begun is not None:
+                begun.round_trip.finish()
+                return cast("T", None)
 
-                if mode != "read":
-                    await_stalled_commits(conn, self.family, call.limit_s)
-                if self.family == MYSQL:
-                    lock_wait_s = call.limit_s if pool.has_timed_out() else None
-                    limit_mysql_lock_waits(conn, lock_wait_s)
+            if mode != "read":
+                await_stalled_commits(conn, self.family, call.limit_s)
+            if self.family == MYSQL:
+                lock_wait_s = call.limit_s if pool.has_timed_out() else None
+                limit_mysql_lock_waits(conn, lock_wait_s)
 
-                lock_timeout_s = call.limit_s if in_transaction else None
-                return attempt.run(body, args, lock_timeout_s=lock_timeout_s)
-            except BaseException as exc:
-                if isinstance(exc, CommitsStalled):  # as after any timeout, another host may have become the primary
-                    call.is_expired = True
-                call.is_committing = attempt.may_have_committed
-                call.is_lost = dialects.is_lost_connection(self.family, exc)
-                if host is not None and (call.is_expired or dialects.is_read_only(exc)):
-                    hosts.try_last(host)
-                if not (call.is_lost or call.is_expired):
-                    attempt.roll_back()
-                raise
-            finally:
-                pool.watchdog.release(call)
-                is_broken = call.is_expired or call.is_lost
-                if is_broken or generation != pool.generation:
-                    conn.invalidate()
+            lock_timeout_s = call.limit_s if in_transaction else None
+            return attempt.run(body, args, lock_timeout_s=lock_timeout_s)
+        except BaseException as exc:
+            self._note_failure(call, attempt, host, exc)
+            raise
+        finally:
+            pool.watchdog.release(call)
+            is_broken = call.is_expired or call.is_lost
+            if is_broken or generation != pool.generation:
+                conn.invalidate()
+            pool.release(conn, generation)
+
+    def _note_failure(self, call: _Call, attempt: SqlAttempt, host: Any, exc: BaseException) -> None:
+        """Set the flags of a call whose attempt has raised, and roll back if the connection is still usable."""
+        if isinstance(exc, CommitsStalled):  # as after any timeout, another host may have become the primary
+            call.is_expired = True
+        call.is_committing = attempt.may_have_committed
+        call.is_lost = dialects.is_lost_connection(self.family, exc)
+        if host is not None and (call.is_expired or dialects.is_read_only(exc)):
+            hosts.try_last(host)
+        if not (call.is_lost or call.is_expired):
+            attempt.roll_back()
 
     def error(self, exc: Exception, maybe_done: bool = False) -> Exception:
         """Return the store error for an error of SQLAlchemy or the driver."""
@@ -499,14 +572,20 @@ def _watch_new_connection(connection: Any, record: Any) -> None:
 def _ping_if_idle(conn: sa.Connection, call: WatchedCall) -> None:
     """Test a connection that may be dead. Once a statement is sent, nobody can tell whether it was carried out."""
     now = time.monotonic()
-    info = conn.info
-    was_idle = now - info.get("used_at", now) > _PING_AFTER_S
-    info["used_at"] = now
-    # No reply is due on an unused connection. If its socket is readable, the server has probably closed it.
-    may_be_dead = was_idle or (call.socket and wait_readable([call.socket.descriptor], 0))
+    may_be_dead = _may_be_dead(conn, now)
+    conn.info["used_at"] = now
     if may_be_dead:
         call.limit_s /= 2  # the other half is for a new connection
         conn.execute(_PING)
+
+
+def _may_be_dead(conn: sa.Connection, now: float) -> bool:
+    info = conn.info
+    if now - info.get("used_at", now) > _PING_AFTER_S:
+        return True
+    # No reply is due on an unused connection. If its socket is readable, the server has probably closed it.
+    socket = info.get("socket")
+    return socket is not None and bool(wait_readable([socket.descriptor], 0))
 
 
 def is_direct(connection: Any) -> bool:

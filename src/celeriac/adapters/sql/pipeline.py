@@ -5,12 +5,15 @@ longer for a short statement than the server does. The caller's watchdog ends a 
 
 A *request* is one queued statement. A *Sync* is the message of PostgreSQL's protocol that ends a series of requests.
 Outside an explicit transaction, the server commits the series at that point.
+
+A round trip is a generator, which yields whenever it has to wait for the socket. A thread then blocks, and an event
+loop does other work (`RoundTrip`).
 """
 
 from __future__ import annotations
 
 from collections import namedtuple
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -91,6 +94,51 @@ class QueuedStatement:
         return adapter.load_rows(0, result.ntuples, row_class._make)
 
 
+class _Wait(NamedTuple):
+    descriptor: int
+    is_for_room: bool
+    """Whether the socket has to become writable, and not readable."""
+
+
+class RoundTrip:
+    """The queued statements on their way, of which nothing is sent before the first call of a method."""
+
+    def __init__(self, steps: Generator[_Wait, None, None], pipeline: Pipeline) -> None:
+        self._steps = steps
+        self._pipeline = pipeline
+        self._error: Exception | None = None
+        self.descriptor = -1
+        """The socket on which the replies arrive."""
+        self.is_over = False
+        """Whether `advance` has found that all statements have succeeded."""
+
+    def advance(self) -> bool:
+        """Go on without blocking. Return False if `finish` has to, because the socket is full or after an error."""
+        try:
+            wait = next(self._steps, None)
+        except Exception as exc:  # noqa: BLE001 - `finish` raises it
+            self._error = exc
+            return False
+
+        if wait is None:
+            self.is_over = True
+            return True
+        self.descriptor = wait.descriptor
+        return not wait.is_for_room
+
+    def finish(self) -> None:
+        """Wait for all replies. Raises the error of the first statement that has failed."""
+        if self._error is not None:
+            raise self._error
+        for descriptor, is_for_room in self._steps:
+            if is_for_room:
+                wait_writable(descriptor, _WRITE_WAIT_S)
+            else:
+                wait_readable([descriptor], _READ_WAIT_S)
+        if self._pipeline.is_interrupted:  # an interrupt has ended the generator during `advance`
+            raise _wrapped(psycopg.OperationalError("the connection was lost"), is_lost=True)
+
+
 class Pipeline:
     """The queue of one connection. Its methods raise SQLAlchemy's errors.
 
@@ -112,7 +160,7 @@ class Pipeline:
         self.adapter = Transformer(connection)
         self.queue: list[QueuedStatement] = []
         self.is_interrupted = False
-        """Whether `send` has left replies unread, so that the connection cannot be used again."""
+        """Whether a round trip has left replies unread, so that the connection cannot be used again."""
 
     @property
     def is_in_transaction(self) -> bool:
@@ -131,19 +179,27 @@ class Pipeline:
 
     def send(self) -> None:
         """Run the queued statements in one round trip. Raises the error of the first that fails."""
-        if not self.queue:
-            return
+        if self.queue:
+            self.round_trip().finish()
 
+    def round_trip(self) -> RoundTrip:
+        """Empty the queue into a round trip, which has to end before the connection is used again."""
         queue = _with_syncs(self.queue)
         self.queue = []
         self.is_interrupted = True
+        return RoundTrip(self._run(queue), self)
+
+    def _run(self, queue: Sequence[QueuedStatement | None]) -> Generator[_Wait, None, None]:
+        pgconn = self._pgconn
+        failures: list[PGresult | None] = []
         try:
-            self._pgconn.enter_pipeline_mode()
+            pgconn.enter_pipeline_mode()
             are_new = [self._write(request) for request in queue]
-            while self._pgconn.flush():
-                wait_writable(self._pgconn.socket, _WRITE_WAIT_S)
-            failures = [self._read(request, is_new) for request, is_new in zip(queue, are_new, strict=True)]
-            self._pgconn.exit_pipeline_mode()
+            while pgconn.flush():
+                yield _Wait(pgconn.socket, is_for_room=True)
+            for request, is_new in zip(queue, are_new, strict=True):
+                failures.append((yield from self._read(request, is_new)))
+            pgconn.exit_pipeline_mode()
         except psycopg.Error as exc:
             raise _wrapped(exc, is_lost=True) from exc
         self.is_interrupted = False
@@ -175,19 +231,19 @@ class Pipeline:
             pgconn.send_query_params(text, request.data, request.types, request.formats, Format.BINARY)
         return is_new
 
-    def _read(self, request: QueuedStatement | None, is_new: bool) -> PGresult | None:
+    def _read(self, request: QueuedStatement | None, is_new: bool) -> Generator[_Wait, None, PGresult | None]:
         """Read the replies to a request, and return the one that reports its failure, if any."""
-        result = self._next_result()
+        result = yield from self._next_result()
         if request is None:
             if result.status == ExecStatus.PIPELINE_SYNC:
                 return None
-            self._next_result()  # the commit has failed, and the reply to the Sync follows
+            yield from self._next_result()  # the commit has failed, and the reply to the Sync follows
             return result
 
         # A request that was prepared just now has two replies. If the first is an error, that is the one to report.
         if is_new:
             preparation = result
-            result = self._next_result()
+            result = yield from self._next_result()
             if preparation.status not in _SUCCEEDED:
                 del self._prepared[request.text, request.types]
                 result = preparation
@@ -195,11 +251,11 @@ class Pipeline:
         request.result = result
         return result if result.status == ExecStatus.FATAL_ERROR and not request.is_optional else None
 
-    def _next_result(self) -> PGresult:
+    def _next_result(self) -> Generator[_Wait, None, PGresult]:
         pgconn = self._pgconn
         for _ in range(2):  # None separates the results of two statements
             while pgconn.is_busy():
-                wait_readable([pgconn.socket], _READ_WAIT_S)
+                yield _Wait(pgconn.socket, is_for_room=False)
                 pgconn.consume_input()
             if (result := pgconn.get_result()) is not None:
                 return result

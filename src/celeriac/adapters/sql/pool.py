@@ -1,4 +1,9 @@
-"""The connections of a process to one SQL database. Its brokers, result backends and state stores share them."""
+"""The connections of a process to one SQL database. Its brokers, result backends and state stores share them.
+
+An event loop cannot take a connection from SQLAlchemy, which may connect or wait for a free one. So once a loop has
+asked for one, a call leaves its connection to the loops instead of returning it. That *kept connection* is no further
+one: the next call that needs a connection returns it first.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +20,7 @@ from celeriac._core.system.fork import WORKER_FORK_HOOKS, after_fork_each
 from celeriac.adapters.sql.deadlines import Watchdog, WatchedCall, current_call
 from celeriac.adapters.sql.dialects import STALL_S
 
+_KEPT = "kept"
 _WORKER_CONNECTIONS = 2
 """One for the node's loop, and one for its other threads. The listener has a third."""
 
@@ -35,6 +41,9 @@ class SqlPool:
         self._next_in_line = threading.Lock()
         """Held by the caller that gets the next free connection."""
         self._timed_out_at = -math.inf
+        self._kept: dict[str, sa.Connection] = {}
+        """Empty, or the kept connection under the key `_KEPT`. It changes only by single, atomic operations."""
+        self._serves_loops = False
         self._inherited: list[object] = []
         _pools.add(self)
 
@@ -43,7 +52,9 @@ class SqlPool:
         self.watchdog = Watchdog()
         self._slots = None
         self._next_in_line = threading.Lock()
-        self._inherited.append(self.engine.pool)
+        self._inherited += (self.engine.pool, self._kept)
+        self._kept = {}
+        self._serves_loops = False
         self.engine.dispose(close=False)
 
     def connect(self, timeout_s: float) -> sa.Connection:
@@ -52,6 +63,8 @@ class SqlPool:
         SQLAlchemy would give a free one back to the caller that has just returned it, while another waits in vain. So
         if connections are short, callers line up at a lock, and one connection is reserved for the holder of that lock.
         """
+        if self._kept:
+            self._return_kept()
         next_in_line = self._next_in_line
         if _has_more_than(self.engine.pool, reserved=int(next_in_line.locked())):
             return self.engine.connect()
@@ -61,6 +74,54 @@ class SqlPool:
             return self.engine.connect()
         finally:
             next_in_line.release()
+
+    def release(self, conn: sa.Connection, generation: int) -> None:
+        """Give back a connection that was taken in this generation."""
+        if self._kept:
+            self._return_kept()
+        if not (self._serves_loops and self.keep(conn, generation)):
+            conn.close()
+
+    def take_kept(self) -> sa.Connection | None:
+        """Take the kept connection, if there is one, without blocking."""
+        self._serves_loops = True
+        return self._kept.pop(_KEPT, None)
+
+    def put_back(self, conn: sa.Connection) -> None:
+        """Undo `take_kept` for a caller that has not used the connection, and is about to `connect` on a thread."""
+        if self._kept.setdefault(_KEPT, conn) is not conn:  # another thread has just released one
+            conn.invalidate()
+            conn.close()
+
+    def keep(self, conn: sa.Connection, generation: int) -> bool:
+        """Make a connection the kept one, without blocking. Return False if the caller has to `release` it instead."""
+        if conn.invalidated or generation != self.generation or not self._may_keep():
+            return False
+        if self._kept.setdefault(_KEPT, conn) is not conn:
+            return False
+        if generation != self.generation:  # `discard` has run meanwhile, and may have missed it
+            self._close_kept()
+        return True
+
+    def _may_keep(self) -> bool:
+        pool = self.engine.pool
+        if not isinstance(pool, sa.pool.QueuePool) or not self.users or self._slots is not None:
+            return False
+        # A loop never gets the last connection, or a blocking call on that loop would wait for the loop.
+        has_another = _has_more_than(pool, reserved=0)
+        is_surplus = 0 < pool.size() <= pool.checkedin()
+        return has_another and not is_surplus
+
+    def _return_kept(self) -> None:
+        conn = self._kept.pop(_KEPT, None)
+        if conn is not None:
+            conn.close()
+
+    def _close_kept(self) -> None:
+        conn = self._kept.pop(_KEPT, None)
+        if conn is not None:
+            conn.invalidate()
+            conn.close()
 
     def leave(self, user: object) -> None:
         """Remove a user, and close the connections if it was the last."""
@@ -77,6 +138,7 @@ class SqlPool:
     def discard(self) -> None:
         """Close all connections; one that is in use is closed after its transaction."""
         self.generation += 1
+        self._close_kept()
         self.engine.pool.dispose()
 
     def limit_to_worker(self) -> None:

@@ -46,9 +46,14 @@ class CommitsStalled(TimeoutError):
     """The commits of other sessions have not ended in time, so nothing was written. The argument is that time."""
 
 
+def may_write(conn: sa.Connection) -> bool:
+    """Return whether a connection has passed `await_stalled_commits`."""
+    return "may_write" in conn.info
+
+
 def await_stalled_commits(conn: sa.Connection, family: str, timeout_s: float) -> None:
     """Before the first write of a connection, wait for the commits that are stalled now. Raises CommitsStalled."""
-    if "may_write" in conn.info:
+    if may_write(conn):
         return
 
     began_at = time.monotonic()

@@ -28,7 +28,7 @@ from celeriac.adapters.sql import dialects
 from celeriac.adapters.sql.dialects import POSTGRESQL, STALL_S
 
 if TYPE_CHECKING:
-    from celeriac.adapters.sql.pipeline import Pipeline
+    from celeriac.adapters.sql.pipeline import Pipeline, RoundTrip
 
 log = logging.getLogger("celeriac.sql")
 
@@ -121,6 +121,19 @@ class SqlAttempt:
         finally:
             _current_attempt.reset(token)
 
+    def queue(self, body: Callable[..., object], args: Sequence[Any]) -> RoundTrip:
+        """Do as `run` without a transaction, but send nothing. The body may only `submit` one statement and `notify`."""
+        assert self.pipeline is not None
+        token = _current_attempt.set(self)
+        try:
+            body(self.conn, *args)
+            self._queue_commit(self.pipeline, self.notifications)
+            self.may_have_committed = self._is_write
+            return self.pipeline.round_trip()
+        finally:
+            self.pipeline.queue.clear()  # after an error, the connection's next user would send them
+            _current_attempt.reset(token)
+
     def _begin_transaction(self, timeout_s: float) -> None:
         self._is_transaction = True
         if self.pipeline is not None:
@@ -152,10 +165,11 @@ class SqlAttempt:
         if self.pipeline is None:
             self._commit_separately(notifications)
         else:
-            self._commit_at_once(self.pipeline, notifications)
+            self._queue_commit(self.pipeline, notifications)
+            self.pipeline.send()
         self._is_transaction = False
 
-    def _commit_at_once(self, pipeline: Pipeline, notifications: Sequence[Notification]) -> None:
+    def _queue_commit(self, pipeline: Pipeline, notifications: Sequence[Notification]) -> None:
         if self._is_transaction:
             pipeline.add(_COMMIT, {})
         elif pipeline.queue and notifications:
@@ -165,7 +179,6 @@ class SqlAttempt:
             pipeline.add(_COMMIT, {})
         if notifications:
             pipeline.add(*_notifying(notifications)).is_optional = True
-        pipeline.send()
 
     def _commit_separately(self, notifications: Sequence[Notification]) -> None:
         if not self._begin:

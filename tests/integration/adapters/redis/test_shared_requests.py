@@ -148,7 +148,7 @@ def test_the_others_are_stored_once_wherever_the_leader_is_interrupted(far, toge
 
         def in_request(frame, _event, _argument):
             is_ours = frame.f_code.co_filename.endswith(("writer.py", "sends.py", "transport.py"))
-            is_busy = frame.f_code.co_name in {"_lead", "_store", "_make_request", "_send_to_lists", "_fill"}
+            is_busy = frame.f_code.co_name in {"_lead", "_store", "_make_request", "_send", "plan", "judge", "_fill"}
             return trace if is_ours and is_busy else None
 
         sys.settrace(in_request)

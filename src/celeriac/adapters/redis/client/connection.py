@@ -181,7 +181,7 @@ class RedisConnection(RedisTransport):
             timeout_s: The time for the check, of which it uses a second at most.
         """
         known = self._master
-        if known is None:
+        if known is None or self.is_on_known_master():
             return MasterCheck.SAME
 
         timeout_s = min(timeout_s, _CHECK_TIMEOUT_S)
@@ -201,6 +201,16 @@ class RedisConnection(RedisTransport):
             in_use.checked_at = time.monotonic()
             RedisConnection(self.address, self.name)._check_server(in_use.server, timeout_s)  # noqa: SLF001 - our own class
         return MasterCheck.SAME if known.id == in_use.server.id else MasterCheck.CHANGED
+
+    def is_on_known_master(self) -> bool:
+        """Return whether it takes no request to find that no other server has taken the place of this one."""
+        known = self._master
+        if known is None:
+            return True
+        in_use = self._in_use
+        if self.address.master_name or in_use.server is None:
+            return False
+        return known.id == in_use.server.id and time.monotonic() - in_use.checked_at < _CHECK_EACH_S
 
     def _check_server(self, server: RedisServer, timeout_s: float) -> None:
         """Move the process to another server if `server` no longer serves and another one does. Closes this connection."""

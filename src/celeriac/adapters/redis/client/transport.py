@@ -200,11 +200,14 @@ class RedisTransport:
     def exchange(self, data: bytes, count: int, timeout_s: float) -> list[Any]:
         """Write `data` and return the next `count` replies. Error replies are returned as values.
 
+        Without `data`, it only reads the replies to what was written before.
+
         Raises:
             StoreUnavailable: The connection failed. `maybe_done` is set unless no byte was sent.
         """
-        self.write(data, timeout_s)
-        self.trips += 1
+        if data:
+            self.write(data, timeout_s)
+            self.trips += 1
 
         gets = self._gets
         replies: list[Any] = []
@@ -250,6 +253,30 @@ class RedisTransport:
                 refusal = self._read_protocol_error() if isinstance(exc, _ENDED) else None
                 self._fail(exc if refusal is None else translate_error(refusal, self.where), timeout_s, sent=True)
                 raise
+
+    def write_available(self, data: bytes) -> bytes:
+        """Write as much of `data` as is possible without blocking, and return the rest. Raises like `write`.
+
+        Like `exchange`, it then polls for the reply of a nearby server, for some microseconds.
+        """
+        sock = self._sock or self._socket()
+        flags = NATIVE_DONT_WAIT if self._kernel_timeouts else 0
+        if not flags and self._wait_s:
+            self._set_timeout(0.0)
+        self.trips += 1
+
+        rest = data
+        try:
+            while rest:  # TLS writes one record at a time
+                rest = rest[sock.send(rest, flags) :]
+            if self._spins:
+                self._spin()
+        except (BlockingIOError, ssl.SSLWantWriteError, ssl.SSLWantReadError):
+            pass
+        except BaseException as exc:
+            self._fail(exc, 0.0, sent=len(rest) < len(data))
+            raise
+        return rest
 
     def _read_protocol_error(self) -> ServerError | None:
         """Return the protocol error, if any, that the server sent before it closed the connection mid-request."""
