@@ -13,13 +13,14 @@ from pathlib import Path
 
 from bench import ROOT
 from bench.instructions.counter import InstructionCounter
-from bench.instructions.rows import ROWS_BY_WORKER, Cost, measure
+from bench.instructions.rows import REDIS_ROWS, ROWS_BY_WORKER, Cost, measure
 from bench.instructions.system import CountedSystem
 from bench.ordinary.measure import extract
 from bench.rabbit_server import RabbitServer, rabbit_program, rabbit_server
 from bench.redis_server import BenchError
 
 GROWTH_MAX = 0.03
+GROWTH_MAX_BY_LINE = {"redis fair": 0.10, "redis limited": 0.10}
 BROKERS = ("redis", "rabbitmq")
 ROWS = tuple(row for rows in ROWS_BY_WORKER.values() for row in rows)
 _LINE = "{:16} {:>9} {:>9} {:>6} {:>15} {:>17}"
@@ -80,7 +81,7 @@ def compare(commit: str, only: Sequence[str], folder: Path) -> dict[str, float]:
     print(_LINE.format("", "baseline", "now", "ratio", "system calls", "Redis server"), flush=True)
     ratios = {}
     for broker in brokers:
-        rows = [row for row in selected_rows if (broker, row) != ("rabbitmq", "chord")]  # rpc:// counts no chords
+        rows = [row for row in selected_rows if broker == "redis" or row not in REDIS_ROWS]
         with rabbit_server(folder) if broker == "rabbitmq" else nullcontext() as rabbit:
             old_costs = measure_tree(baseline, rows, counter, rabbit)
             new_costs = measure_tree(ROOT, rows, counter, rabbit)
@@ -114,10 +115,10 @@ def main() -> None:
             ratios = compare(options.baseline, options.only, Path(folder))
         except BenchError as error:
             sys.exit(f"error: {error}")
-    grown_rows = [name for name, ratio in ratios.items() if ratio > 1 + GROWTH_MAX]
+    grown_rows = [name for name, ratio in ratios.items() if ratio > 1 + GROWTH_MAX_BY_LINE.get(name, GROWTH_MAX)]
     if grown_rows:
-        sys.exit(f"Grown by more than {GROWTH_MAX:.0%}: {', '.join(grown_rows)}.")
-    print(f"No row has grown by more than {GROWTH_MAX:.0%}.")
+        sys.exit(f"Grown by more than allowed: {', '.join(grown_rows)}.")
+    print("No row has grown by more than allowed.")
 
 
 if __name__ == "__main__":

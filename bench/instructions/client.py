@@ -21,6 +21,7 @@ _WORKFLOW_TASKS = {"chain": 4, "chord": 16}
 _FIRST_ORDER = 100_000
 """All order numbers have the same length."""
 _TEXT_CHARS_MAX = 40
+_TENANTS = 8
 _WAIT_S = 60.0
 _CONFIRMED = {"confirm_publish": True} if tasks.IS_RABBITMQ else {}
 """A backlog must be complete before the worker continues."""
@@ -42,6 +43,8 @@ _CALLS: dict[str, Callable[[int], Any]] = {
     "stored": lambda order: tasks.bound_price.apply_async((order,), {"currency": "EUR"}, **_CONFIRMED),
     "traced": lambda order: tasks.empty.apply_async(headers=_trace(order), **_CONFIRMED),
     "mixed": _send_mixed,
+    "fair": lambda order: tasks.fair.delay(order % _TENANTS),
+    "limited": lambda order: tasks.limited.delay(order % _TENANTS),
     "coroutines": lambda _: tasks.yielding.apply_async(**_CONFIRMED),
     "usual": lambda order: tasks.price.apply_async((order,), {"currency": "EUR"}, headers=_trace(order), **_CONFIRMED),
 }

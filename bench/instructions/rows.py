@@ -10,12 +10,14 @@ from typing import NamedTuple
 from bench.instructions.system import CountedSystem
 
 ROWS_BY_WORKER = {
-    "-P solo": ("trip", "send", "run", "stored", "traced", "mixed", "chain", "chord"),
+    "-P solo": ("trip", "send", "run", "stored", "traced", "mixed", "chain", "chord", "fair", "limited"),
     "-P prefork": ("prefork",),
     "-P asyncio -c 100": ("coroutines",),
     "-P prefork -l info -E": ("usual",),
 }
 """The options of each worker, with the rows that are measured on it."""
+REDIS_ROWS = ("chord", "fair", "limited")
+"""RabbitMQ has no lanes, and ``rpc://`` counts neither chords nor limits."""
 _BACKLOG_TASKS = 1024
 _WARM_UP_TASKS = 32
 _SENDS = 256

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from celeriac import Celeriac
+from celeriac import Celeriac, Limit
 
 URL = os.environ["BENCH_STORE"]
 IS_RABBITMQ = URL.startswith("amqp")
@@ -44,6 +44,16 @@ def _take_text(_text: str) -> None:
 
 
 MIXED = [app.task(name=name, ignore_result=True)(_take_text) for name in ("mail", "index", "resize", "bill", "notify")]
+
+
+def _take_tenant(tenant: int) -> None:
+    backlog.runs += 1
+
+
+if not IS_RABBITMQ:  # which has neither lanes nor a state store here
+    fair = app.task(name="fair", fair_by="tenant", ignore_result=True)(_take_tenant)
+    _AMPLE = Limit("provider", max_concurrency=1000)
+    limited = app.task(name="limited", limits=[_AMPLE], ignore_result=True)(_take_tenant)
 
 
 @app.task(name="price")
