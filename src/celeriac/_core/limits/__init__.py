@@ -2,7 +2,7 @@
 
 A task that waits for its limit must not hold up other tasks, and one tenant's backlog must not delay all other tenants.
 Senders, workers and operators all take part in that, and have to agree on what a limit allows and on how a key is
-compared. This package has those shared rules. Only `table.py` uses a store; the other modules do no I/O.
+compared. This package has those shared rules. Only `table.py` and `weights.py` use a store; the other modules do no I/O.
 
 Read `definitions.py` first, and then `buckets.py`.
 
