@@ -167,7 +167,8 @@ class Trial:
 
     def send(self, number: int, key: str | None = None, subject: str | None = None, **orders: Any) -> AsyncResult[Any]:
         """Send an item, directly or through a durable task. By default it shares its key and subject with no other."""
-        item = {"number": number, "key": key or f"key {number}", "subject": subject or f"subject {number}", **orders}
+        item = {"number": number, "key": key or f"key {number}", "subject": subject or f"subject {number}"}
+        item |= {"upload": "usual", **orders}
         if Feature.CALLED not in self.features:
             return self.subject.delay(item)
 
@@ -272,6 +273,25 @@ def _call_behind_a_flood(trial: Trial) -> object:
         results.append(trial.send(16, "other"))
     trial.settle()
     has_passed_the_flood = trial.worked_on().index(16) < 8
+    return has_passed_the_flood, [*map(outcome, results)]
+
+
+def share_of_a_paying_key(trial: Trial) -> object:
+    """Observe whether the key ``paid`` gets at least two of three starts beside another."""
+    with trial.backlog():
+        results = [trial.send(number, "paid" if number % 2 else "free") for number in range(1, 41)]
+    trial.settle()
+    has_larger_share = sum(number % 2 for number in trial.worked_on()[:24]) >= 16
+    return has_larger_share, [*map(outcome, results)]
+
+
+def upload_behind_a_flood(trial: Trial) -> object:
+    """Observe whether a call passes the earlier ones of its key, which have another ``upload``."""
+    with trial.backlog():
+        results = [trial.send(number, "a") for number in range(1, 20)]
+        results.append(trial.send(20, "a", upload="small"))
+    trial.settle()
+    has_passed_the_flood = trial.worked_on().index(20) < 10
     return has_passed_the_flood, [*map(outcome, results)]
 
 

@@ -57,6 +57,8 @@ class Values:
 
     key: str = "key"
     """The parameter of the task that `unique_by`, `debounce_by`, `ordered_by` and `fair_by` name."""
+    then_by: str | None = None
+    """The parameter by which a fair task has nested turns."""
     compared: str | None = None
     """Another parameter for `unique_by` and `debounce_by`, with which two calls can have one key and not be equal."""
     unique_for_s: float = 600
@@ -83,7 +85,7 @@ def task_options(features: Iterable[Feature], values: Values) -> dict[str, Any]:
         Feature.CONCURRENCY_LIMIT: {"max_concurrency": values.max_concurrency},
         Feature.RATE_LIMIT: {"rate_limit": values.rate_limit},
         Feature.ORDERED: {"ordered_by": values.key},
-        Feature.FAIR: {"fair_by": values.key},
+        Feature.FAIR: {"fair_by": values.key, "then_by": values.then_by},
         Feature.BATCH: {"size": values.batch_size, "wait": values.batch_wait_s},
         Feature.ATOMIC: {"atomic": True},
         Feature.EARLY_ACK: {"acks_late": False},

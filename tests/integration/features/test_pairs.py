@@ -13,7 +13,16 @@ from dataclasses import replace
 import pytest
 
 from celeriac import Celeriac, Limit, Task, durable
-from support.pair_trials import EFFECTS, SECRET, VALUES, Trial, open_trial, outcome
+from support.pair_trials import (
+    EFFECTS,
+    SECRET,
+    VALUES,
+    Trial,
+    open_trial,
+    outcome,
+    share_of_a_paying_key,
+    upload_behind_a_flood,
+)
 from support.pairs import CONDITIONS, PAIRS, REFUSALS, Feature, Moment, Refusal, Values, task_options
 from support.paths import ROOT
 
@@ -124,6 +133,36 @@ def test_a_feature_has_its_effect_beside_another(trial_with: OpenTrial, pair: Pa
     # The observation proves something only if the other feature, or the sandbox, does not cause it alone.
     with trial_with({other}, effect.values) as trial:
         assert effect.observe(trial) != effect.expected
+
+
+# ---------------------------------------------------------------- weights and nested turns
+
+
+BESIDE_FAIR = [Feature.FAIR, *(other for feature, other in WORKING if feature is Feature.FAIR)]
+
+
+@pytest.mark.parametrize("other", BESIDE_FAIR, ids=str)
+def test_a_weight_has_its_effect_beside_every_feature_that_goes_with_fair(trial_with: OpenTrial, other: Feature):
+    for weight in (3, 1):
+        with trial_with({Feature.FAIR, other}, replace(VALUES, expires_s=3000)) as trial:
+            trial.app.operations.queues.set_weight("item.key=paid", weight)
+            assert share_of_a_paying_key(trial) == (weight > 1, [*range(1, 41)])
+
+
+@pytest.mark.parametrize("other", BESIDE_FAIR, ids=str)
+def test_nested_turns_have_their_effect_beside_every_feature_that_goes_with_fair(trial_with: OpenTrial, other: Feature):
+    for then_by in ("item.upload", None):
+        with trial_with({Feature.FAIR, other}, replace(VALUES, then_by=then_by)) as trial:
+            assert upload_behind_a_flood(trial) == (then_by is not None, [*range(1, 21)])
+
+
+@pytest.mark.parametrize("feature", BESIDE_FAIR, ids=str)
+def test_a_feature_has_its_effect_beside_weights_and_nested_turns(trial_with: OpenTrial, feature: Feature):
+    effect = EFFECTS[feature]
+    with trial_with({Feature.FAIR, feature}, replace(effect.values, then_by="item.upload")) as trial:
+        for key in ("a", "flood", '"key 1"'):
+            trial.app.operations.queues.set_weight(f"item.key={key}", 2)
+        assert effect.observe(trial) == effect.expected
 
 
 # ---------------------------------------------------------------- pairs that are refused
@@ -286,6 +325,7 @@ def test_only_a_replacement_with_the_same_key_keeps_its_turn(trial_with: OpenTri
     [
         (Feature.FAIR, {"limit_by": "item"}, "fair_by cannot be combined with limit_by; declare the limit as"),
         (Feature.ORDERED, {"limit_by": "item"}, "ordered_by cannot be combined with limit_by; declare the limit as"),
+        (Feature.ORDERED, {"then_by": "item"}, "then_by needs fair_by"),
         (Feature.ORDERED, {"priority": "high"}, "cannot be combined with priority: .*; remove priority"),
         (Feature.DURABLE, {"limits": [Limit("model", rate="9/s", cost="item")]}, "give it to the step"),
     ],
