@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 from celeriac._core.limits.lanes import SUBLANE_HEADER, lane_weights
+from celeriac._core.model.ids import new_id
 from celeriac._core.model.message import Message
 from celeriac.adapters.redis.broker import RedisBroker
 
@@ -112,3 +114,14 @@ def test_the_age_of_a_lane_is_that_of_its_oldest_sublane(open_broker):
     (lane,) = broker.lanes.count_lanes("q", 10).lanes
     assert lane.first is not None
     assert (lane.due, lane.first.message.id) == (4, "a-0")
+
+
+def test_a_task_is_found_by_its_id_in_any_long_sublane(open_broker):
+    broker = open_broker()
+    sent = [replace(message("a", 0, sublane), id=new_id()) for sublane in (900, 5, 70) for _ in range(1500)]
+    broker.publish(sent)
+
+    for wanted in sent[700::1500]:
+        cursor = broker.backlog.seek("q", "ready", wanted.id)
+        assert cursor is not None
+        assert wanted.id in [each.message.id for each in broker.backlog.scan("q", "ready", cursor, 20).messages]
