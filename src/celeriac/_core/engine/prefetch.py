@@ -106,8 +106,12 @@ def least_time_s(job: InFlightJob, event: RunReport, follow_ups: Sequence[Messag
 
     This is used after a slow commit, during which the node could not observe when its children finished their jobs.
     """
-    size = len(job.arrival.delivery.message.body) + sum(len(record.payload) for record in event.records)
-    return event.runtime_s + (size + sum(len(message.body) for message in follow_ups)) / _BYTES_PER_S
+    size = len(job.arrival.delivery.message.body)
+    for record in event.records:
+        size += len(record.payload)
+    for message in follow_ups:
+        size += len(message.body)
+    return event.runtime_s + size / _BYTES_PER_S
 
 
 def update_prefetch(state: EngineState, now: Now) -> None:
