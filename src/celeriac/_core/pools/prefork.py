@@ -49,6 +49,7 @@ from celeriac._core.pools.meters import SHORT_S, ProcessMeter
 from celeriac._core.pools.slot_table import SlotTable
 from celeriac._core.pools.variables import JobContexts
 from celeriac._core.system.channels import RECEIVE_NOW, SIGNAL_CHECK_MS, poller_of
+from celeriac._core.system.fork import after_fork_each
 from celeriac._core.wire.ipc import (
     DoneFrame,
     ExitFrame,
@@ -118,6 +119,8 @@ class PreforkHost:
         """Whether `serve` waits for the data socket. The control thread must not read it then, or `serve` would sleep on."""
         self._leaving = False
         self._pid = os.getpid()
+        self._is_copy = False
+        """Whether this is a process that a task has forked. It shares the slot table, and must not write to it."""
         self._seq = 0
         """The number of the running job, or 0."""
         self._group: str | None = None
@@ -137,6 +140,11 @@ class PreforkHost:
         """Returns what runs the jobs of a series of this task."""
         self.wait_for_jobs = poller_of(self._data)
         """Called with a timeout in milliseconds when no job is queued."""
+        _hosts.add(self)
+
+    def note_fork(self) -> None:
+        """Record that this process is a copy of the child."""
+        self._is_copy = True
 
     def serve(self, *, measures: bool = False) -> None:
         """Run jobs until the node requests an exit or closes the socket, or a child limit is reached.
@@ -299,7 +307,7 @@ class PreforkHost:
     def _may_hold(self, seq: int, result: JobResult) -> bool:
         """Return whether an outcome is a success of which the node needs only the run time and a small result."""
         has_more = result.follow_ups or result.summary or result.retires or result.split is not None
-        if has_more or result.state != SUCCESS:
+        if has_more or result.state != SUCCESS or self._is_copy:
             return False
         for record in result.records:
             if len(record.payload) > _HELD_RESULT_BYTES_MAX:
@@ -307,9 +315,7 @@ class PreforkHost:
 
         # The node could find the result in the slot table before it reads the job's STARTED from the socket, and would
         # then store that last.
-        if seq == self._kept_seq:
-            return False
-        return os.getpid() == self._pid  # a process that the task has forked shares the slot table
+        return seq != self._kept_seq
 
     def _hold(self, seq: int, runtime_s: float, encoded_records: bytes) -> bool:
         """Hold a success back if it was short and the slot table has room for it. Return whether it is held."""
@@ -451,3 +457,6 @@ class PreforkHost:
                 self._send(ReturnedFrame(returned_seqs))
             except OSError:
                 return
+
+
+_hosts = after_fork_each(PreforkHost.note_fork)

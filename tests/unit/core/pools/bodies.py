@@ -304,6 +304,17 @@ async def fork_hooked_async(number: int) -> int:
     return _fork(number)
 
 
+class ForksInHook(Task[..., Any]):
+    def on_success(self, *_about: Any) -> None:
+        _fork(0)
+
+
+@app.task(name="fork_in_hook", base=ForksInHook)
+def fork_in_hook(number: int) -> int:
+    board[number] += 1
+    return number
+
+
 def _fork(number: int) -> int:
     pid = os.fork()
     if pid:

@@ -89,6 +89,13 @@ def test_results_of_any_size_arrive_once_and_in_order(host, size):
     assert list(hosting.done()) == seqs
 
 
+def test_a_process_that_a_hook_has_forked_holds_nothing_and_runs_no_further_job(host):
+    hosting = host(PREFORK)
+    seqs = hosting.jobs(6, "fork_in_hook")
+    assert hosting.ended(*seqs) == seqs
+    assert [board[seq] for seq in seqs] == [1] * 6
+
+
 def test_a_result_never_overtakes_the_start_of_its_task(host):
     """The node may look at the slot table before it has read the socket, and would then store STARTED last."""
     hosting = host(PREFORK, be=dying_child(8, 0))
