@@ -61,5 +61,7 @@ class ResolvedOptions(Struct, frozen=True):
     """Whether a message may leave the texts of nested arguments to whoever shows them (`celeriac._core.wire.reprs`)."""
     template: MessageTemplate | None = None
     """Makes the message of a call without options, if `celeriac._client.plain_calls` allows that."""
+    has_keyed_templates: bool = False
+    """Whether only the task's lanes or limits keep it from having a `template`, so that each key can have one."""
     from_settings: Mapping[str, Any] = {}
     """The values of the task attributes that are not set explicitly."""

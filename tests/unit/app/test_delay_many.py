@@ -10,7 +10,7 @@ from typing import NamedTuple
 import pytest
 from msgspec.structs import asdict
 
-from celeriac import Task, signals
+from celeriac import Limit, Task, signals
 from celeriac.exceptions import EncodeError
 from celeriac.result import AsyncResult
 from celeriac.testing import Sandbox
@@ -78,6 +78,10 @@ FEATURES = {
     "fair": ({"fair_by": "tenant"}, {}),
     "ordered": ({"ordered_by": "tenant"}, {}),
     "limit": ({"limit_by": "tenant", "max_concurrency": 1}, {}),
+    "then by": ({"fair_by": "note", "then_by": "tenant"}, {}),
+    "two keys": ({"fair_by": ("tenant", "note"), "priority": 2}, {}),
+    "rate": ({"rate_limit": "5/s"}, {}),
+    "named limit": ({"fair_by": "note", "limits": [Limit("carrier", max_concurrency=1, by="tenant")]}, {}),
     "unique": ({"unique_for": 60}, {}),
     "debounce": ({"debounce": 5}, {}),
     "durable": ({"durable": True}, {}),
@@ -291,6 +295,21 @@ def test_a_message_from_the_template_is_that_of_the_full_path(app, peek, feature
     results = task.delay_many(ARGS, KWARGS)
 
     assert described(results, peek(app)) == described(expected, peek(app))
+
+
+@pytest.mark.parametrize("feature", ["fair", "ordered", "limit"])
+def test_each_call_gets_the_lane_of_its_own_key(app, feature):
+    task = app.task(ship, name="ship", **FEATURES[feature][0])
+    assert task._celeriac.resolved().has_keyed_templates
+    args = [(key, 1) for key in (1, True, 1.0, "1", None, (1, 2), *range(1010), 1, 1009)]
+    published = []
+    app._celeriac.producer.broker()
+    app._celeriac.producer.on_sent = published.extend
+
+    expected = in_a_batch(task, args, [{}] * len(args))
+    results = task.delay_many(args)
+
+    assert described(results, published) == described(expected, published)
 
 
 def test_a_body_over_the_limit_is_refused_also_from_the_template(app):

@@ -38,7 +38,9 @@ class MessageTemplate:
     def __init__(self, call: Call, *, allows_stubs: bool) -> None:
         self._call = call
         self._allows_stubs = allows_stubs
-        self._sample = encode_call(replace(call, id=_PLACEHOLDER, argsrepr=_PLACEHOLDER, kwargsrepr=_PLACEHOLDER), JSON)
+        self._sample = encode_call(
+            replace(call, id=_PLACEHOLDER, args=(), kwargs={}, argsrepr=_PLACEHOLDER, kwargsrepr=_PLACEHOLDER), JSON
+        )
         self._pieces = self._sample.headers.split(_encode(_PLACEHOLDER))
         """What surrounds the values of the headers `id`, `root_id`, `argsrepr` and `kwargsrepr`."""
 
