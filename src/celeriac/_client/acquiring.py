@@ -38,7 +38,7 @@ class AcquiredCall(LimitedCall):
         super().__init__(app, limits, (), arguments, is_eager=bool(app.conf["task_always_eager"]))
         (self._name,) = self.limits
         self._clock = app._celeriac.times
-        self._requester = _requester()
+        self._requester = _requester(app)
         self._timeout_s = inf if timeout_s is None else timeout_s
         self._began_at = self._clock.wall()
         self._began_s = self._clock.monotonic()
@@ -109,10 +109,10 @@ def running_task_id() -> str | None:
     return None if run is None else run.context.id
 
 
-def _requester() -> Requester:
+def _requester(app: AppLike) -> Requester:
     """Return a new requester. In a task, it stands in a queue where that task's steps would."""
     run = get_worker_run()
     fields = None if run is None else run.context.fields
     if run is None or fields is None:
         return Requester(new_id())
-    return requester_of(run.task._celeriac.policy, fields)._replace(waiter=new_id(), task="")
+    return requester_of(app, run.task._celeriac.policy, fields)._replace(waiter=new_id(), task="")

@@ -43,18 +43,20 @@ class Requester(NamedTuple):
     """Its name in the queue of a bucket."""
     line: str = ""
     """The digest of its fair lane: the group of calls, such as those of one customer, that takes turns with others."""
-    task: str = ""
-    """The task under whose name operators see the limit, or "" for `Limit.acquire`."""
+    task: str | None = ""
+    """The task under whose name operators see the limit, "" for `Limit.acquire`, or None if they see it already."""
+    urgency: int = 0
 
 
-def requester_of(policy: TaskPolicy, fields: RequestFields) -> Requester:
+def requester_of(app: AppLike, policy: TaskPolicy, fields: RequestFields) -> Requester:
     """Return the requester for a running task.
 
     It is known by the task's id. Concurrent steps of one task thus share one position in a queue, because a suspended
     task has only one delayed message to wake it.
     """
     served = as_served(policy, fields)
-    return Requester(_short_digest(fields.id), _short_digest(served.fair_lane), policy.name)
+    urgency = 0 if fields.priority is None else app._celeriac.producer.unopened_broker().urgency_of(fields.priority)
+    return Requester(_short_digest(fields.id), _short_digest(served.fair_lane), policy.name, urgency)
 
 
 def _short_digest(text: str) -> str:
@@ -122,6 +124,7 @@ class LimitedCall:
                 ahead_s=_AHEAD_S,
                 catch_up_s=min(_CATCH_UP_S, waited_s),
                 costs=costs,
+                urgency=requester.urgency,
             )
 
             # An operator may have added a concurrency. A requester has no lease with which it could hold a permit.
@@ -131,7 +134,7 @@ class LimitedCall:
 
             for bucket, record in zip(buckets, token.records, strict=True):
                 # `minute` changes with the first start in each minute, so the listing is updated about once a minute.
-                if record.minute != bucket.record.minute:
+                if record.minute != bucket.record.minute and requester.task is not None:
                     self._show_to_operators(requester.task, bucket.limit.name)
             if table.write_buckets(buckets, before, token.records):
                 return token.retry_at

@@ -29,8 +29,8 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from math import inf
 
-from celeriac._core.engine.admission import keep_ticket
 from celeriac._core.engine.blocked_queues import block_or_delay
+from celeriac._core.engine.deferrals import keep_ticket
 from celeriac._core.engine.effects import SettleItem
 from celeriac._core.engine.events import Arrival, Now
 from celeriac._core.engine.limiter import Limiter

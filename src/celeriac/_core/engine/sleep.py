@@ -13,11 +13,11 @@ cannot take a permit of whose release the node has not yet learned.
 from __future__ import annotations
 
 from math import inf
-from operator import attrgetter
 
 from celeriac._core.engine.events import BucketAnswer, Now, PermitsFreed
 from celeriac._core.engine.limiter import Bucket, Limiter
 from celeriac._core.engine.state import EngineOutput, EngineState
+from celeriac._core.engine.turns import asking_order
 from celeriac._core.limits.buckets import SLEEP_S
 
 _SLEEPERS_MAX = 8
@@ -68,7 +68,7 @@ def wake_released(state: EngineState, now_s: float) -> None:
 
 
 def _wake_next(state: EngineState, bucket: Bucket, now_s: float) -> None:
-    """Wake the limiter of a bucket that was served longest ago. The others wake after its answer, or in `_TURN_S`."""
+    """Wake the limiter of a bucket that is first in order. The others wake after its answer, or in `_TURN_S`."""
     if not bucket.sleepers:
         return
 
@@ -79,7 +79,7 @@ def _wake_next(state: EngineState, bucket: Bucket, now_s: float) -> None:
         if limiter.lanes:
             state.limits.changed.add(limiter)
 
-    first = min(bucket.sleepers, key=attrgetter("served_at"))
+    first = min(bucket.sleepers, key=asking_order)
     first.asleep_until = -inf
     bucket.sleepers.remove(first)
 

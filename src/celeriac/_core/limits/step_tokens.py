@@ -16,8 +16,9 @@ These rules apply:
 - A step is charged only when its token is due, as a task is. A waiting step has no token yet, so a cooldown or a
   correction also affects the steps that are already waiting.
 - A step joins the same queue as the nodes. Otherwise the nodes would always take a free token before it.
-- A step does not give way to other steps that are ahead of it, because they are suspended and may come back late. Among
-  steps, the queue only spreads the times at which they ask again.
+- A step gives way to every more urgent step in the queue, even if that leaves a token unused until it comes back.
+- It does not give way to equally urgent steps that are ahead of it, because they are suspended and may come back late.
+  Among those, the queue only spreads the times at which they ask again.
 - The exception is a step whose fair lane has had the latest token. It gives way to the steps of other lanes that are
   ahead of it, so that one lane cannot take all tokens.
 
@@ -30,6 +31,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from math import inf
+from operator import attrgetter
 from typing import NamedTuple
 from zlib import crc32
 
@@ -101,7 +103,7 @@ def decide_step(
     retry_at = asker.now + min(wait_s, max(recheck_s, wait_s * _RECHECK_SHARE))
     # The step keeps its position in the queue until this time, and loses it if it has not asked again by then.
     until = retry_at + min(_ABSENT_MAX_S, _ABSENT_S + waited_s * _GROWTH_SHARE)
-    waiter = Waiter(asker.node, until, asker.cost(limit), is_step=True, line=asker.line)
+    waiter = Waiter(asker.node, until, asker.cost(limit), is_step=True, line=asker.line, urgency=asker.urgency)
     # This is the only working copy that is stored. The real waiter replaces its placeholder, at the same position.
     changed[index] = rules.queued(record, waiter, asker.now)
     return StepToken(changed, retry_at)
@@ -120,7 +122,13 @@ def _with_position(record: BucketRecord, asker: Asker) -> BucketRecord:
     waiters = [waiter for waiter in record.waiters if waiter.until > asker.now]
     if any(waiter.node == asker.node for waiter in waiters):
         return record
-    waiters.insert(_fair_position(waiters, asker.line), Waiter(asker.node, until=inf, is_step=True))
+
+    equals = [waiter for waiter in waiters if waiter.urgency == asker.urgency]
+    others = [waiter for waiter in waiters if waiter.urgency != asker.urgency]
+    placeholder = Waiter(asker.node, until=inf, is_step=True, urgency=asker.urgency)
+    equals.insert(_fair_position(equals, asker.line), placeholder)
+
+    waiters = sorted([*equals, *others], key=attrgetter("urgency"), reverse=True)
     nodes = [waiter for waiter in waiters[_WAITERS_MAX:] if not waiter.is_step]
     return replace(record, waiters=(*waiters[:_WAITERS_MAX], *nodes))
 
@@ -137,12 +145,12 @@ def _fair_position(waiters: Sequence[Waiter], line: str) -> int:
 
 
 def _is_due(limit: SharedLimit, record: BucketRecord, asker: Asker) -> bool:
-    """Return whether a step may start. It gives way to nodes and, if its lane had the latest token, to other lanes."""
+    """Return whether a step may start. The module's docstring says to which waiters it gives way."""
     had_latest_token = record.line == asker.line
     before = [
         waiter
         for waiter in rules.waiters_before(record, asker)
-        if not waiter.is_step or (had_latest_token and waiter.line != asker.line)
+        if not waiter.is_step or waiter.urgency > asker.urgency or (had_latest_token and waiter.line != asker.line)
     ]
     # A token is granted up to `ahead_s` before it is due, which leaves time for the state store's answer.
     return _wait_s(limit, record, asker, before) <= asker.ahead_s

@@ -1,4 +1,4 @@
-"""The keys and costs that a node reads from the arguments of a message: those of limits and `ordered_by`."""
+"""What a node reads from a message for limits and `ordered_by`: its keys, its costs and its urgency."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 import logging
 from collections.abc import Collection
 from contextlib import suppress
+from functools import lru_cache
 
 from msgspec.structs import replace
 
@@ -14,23 +15,38 @@ from celeriac._core.limits.definitions import LIMIT_COSTS_HEADER, LimitCosts, Li
 from celeriac._core.limits.lanes import LANE_HEADER, ORDER, is_lane_of, rule_lane
 from celeriac._core.limits.table import keys_of_message
 from celeriac._core.model.calls.policy import LaneRule, TaskLimits
-from celeriac._core.model.message import LANE_CHARS_MAX, Message
+from celeriac._core.model.message import LANE_CHARS_MAX, Message, Priority
+from celeriac._core.model.ports import Broker
 from celeriac._core.model.stores.blobs import BLOB
-from celeriac._core.model.stores.facts import BrokerFacts
 from celeriac._core.wire.protocol2 import decode_request
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
 
 log = logging.getLogger("celeriac.worker")
 
+_PRIORITIES_MAX = 256
 
-def configure_limits(limits: LimitState, facts: BrokerFacts, accept: Collection[str]) -> None:
-    """Tell the engine what the broker can do for limits, and how to read the keys of a message."""
+
+def configure_limits(limits: LimitState, broker: Broker, accept: Collection[str], default_priority: Priority) -> None:
+    """Tell the engine what the broker can do for limits, and how to read the keys and the urgency of a message."""
+    facts = broker.facts
     keys = MessageKeys(accept)
     limits.keys_of = keys.limit_keys
     limits.costs_of = keys.limit_costs
     limits.lane_of = keys.ordered_lane
+    limits.urgency_of = _Urgencies(broker, default_priority).of_message
     limits.defers_cheaply = facts.atomic_commit or facts.atomic_follow_ups
     limits.has_lanes = facts.lanes == "ordered"
+
+
+class _Urgencies:
+    """The order of priorities on one broker. An ordered message has no priority, and is served at the default one."""
+
+    def __init__(self, broker: Broker, default_priority: Priority) -> None:
+        self._of_priority = lru_cache(_PRIORITIES_MAX)(broker.urgency_of)
+        self._default_priority = default_priority
+
+    def of_message(self, message: Message) -> int:
+        return self._of_priority(self._default_priority if message.ordered else message.priority)
 
 
 class MessageKeys:

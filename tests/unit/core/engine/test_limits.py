@@ -459,7 +459,7 @@ def test_the_backlog_of_a_paused_task_moves_to_its_lane_in_growing_claims(make, 
         assert not node.deliver(*["late"] * node.state.asked)
         lanes += [item.follow_ups[0].lane for item in node.items()]
     assert len(lanes) > 1000
-    assert node.state.limits.skipped == set(lanes)
+    assert node.state.limits.skipped.keys() == set(lanes)
     assert node.state.wake_at is None
 
 

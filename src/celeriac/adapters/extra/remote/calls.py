@@ -11,12 +11,12 @@ import functools
 import hashlib
 import inspect
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, Protocol, get_type_hints
 
 import msgspec
 
-from celeriac._core.model.message import Receipt
+from celeriac._core.model.message import Priority, Receipt
 from celeriac._core.model.ports import (
     AtomicKvStore,
     Backend,
@@ -119,6 +119,8 @@ class RemoteRequest(msgspec.Struct, frozen=True, array_like=True):
     arguments: msgspec.Raw
     skipped_lanes: frozenset[str] | None = None
     """The lanes that claims leave out. They are sent with each claim, so that a restarted server knows them."""
+    skipped_up_to: Mapping[str, Priority] = {}
+    """For some of those lanes, the highest priority that is left out."""
 
 
 Failure = Literal["unavailable", "rejected", "misconfigured"]

@@ -10,7 +10,7 @@ import ipaddress
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from typing import Any
 import msgspec
 
 from celeriac._core.model.errors import BackendRejected, BrokerRejected, ImproperlyConfigured, OperationalError
+from celeriac._core.model.message import Priority
 from celeriac._core.model.ports import Subscription
 from celeriac._core.model.stores.unknown_errors import is_unknown
 from celeriac._core.model.stores.urls import parse_url
@@ -56,14 +57,17 @@ class _Session:
         self._subscriptions: dict[str, tuple[Subscription, float]] = {}
         """By name, each subscription and the monotonic time of its last use."""
         self._skipped_lanes = frozenset[str]()
+        self._skipped_up_to: Mapping[str, Priority] = {}
         self._lock = threading.Lock()
 
-    def skip_only(self, lanes: frozenset[str]) -> None:
-        """Make the broker skip these lanes and no others."""
+    def skip_only(self, lanes: frozenset[str], up_to: Mapping[str, Priority]) -> None:
+        """Make the broker skip these lanes and no others. See `Lanes.skip_lanes` for `up_to`."""
         with self._lock:
-            self.broker.lanes.skip_lanes(lanes - self._skipped_lanes)
+            with_other_priority = {name for name, _ in up_to.items() ^ self._skipped_up_to.items()}
+            self.broker.lanes.skip_lanes((lanes - self._skipped_lanes) | (lanes & with_other_priority), up_to)
             self.broker.lanes.reopen_lanes(self._skipped_lanes - lanes)
             self._skipped_lanes = lanes
+            self._skipped_up_to = up_to
 
     def ping(self) -> None:
         pass
@@ -178,7 +182,7 @@ class StoreServer:
 
         with self._using(request.session) as session:
             if request.skipped_lanes is not None:
-                session.skip_only(request.skipped_lanes)
+                session.skip_only(request.skipped_lanes, request.skipped_up_to)
             target = session.targets[calls.METHODS[method].target]
             return getattr(target, method)(**arguments)
 

@@ -1,0 +1,64 @@
+"""Whose turn it is among equally urgent limiters that share a bucket.
+
+The broker serves the fair lanes in turn, each as long as its weight. A limit must not change those shares, although
+the jobs of one fair lane may be in many limiters, such as one for each account of a tenant. So the fair lanes take
+turns at a bucket too, and within a lane's turn its limiters do. A limiter without a single fair lane has turns of its
+own, of one grant each.
+
+That order applies twice: to the limiters that hold jobs, when they ask for permits, and to those that are suspended
+(`SuspendedLimiters`).
+"""
+
+from __future__ import annotations
+
+from celeriac._core.engine.limiter import Limiter, LimitState, Turn
+from celeriac._core.model.ports.lanes import LaneWeights
+
+
+def note_fair_key(limiter: Limiter, fair_key: str) -> None:
+    """Record the `Limiter.fair_key` of a job that has arrived. It is empty if the job is from no fair lane."""
+    is_only_key = bool(fair_key) and limiter.fair_key in (None, fair_key)
+    if not is_only_key:
+        limiter.fair_key = ""
+        return
+
+    limiter.fair_key = fair_key
+    for bucket in limiter.buckets:
+        if fair_key not in bucket.turns:
+            bucket.turns[fair_key] = Turn(limiter.turn.ended_at)
+
+
+def asking_order(limiter: Limiter) -> tuple[int, float, float]:
+    """Return the key by which limiters ask for permits: the most urgent first, then the one whose turn was longest ago."""
+    turn = limiter.turn
+    if limiter.fair_key and (scarce := [bucket for bucket in limiter.buckets if bucket.is_scarce]):
+        most_shared = max(scarce, key=lambda bucket: (len(bucket.turns), not bucket.key.digest))
+        turn = most_shared.turns.get(limiter.fair_key, turn)
+    return -limiter.urgency, turn.ended_at, limiter.turn.ended_at
+
+
+def note_grant(limiter: Limiter, count: int, weights: LaneWeights, now_s: float) -> None:
+    """Count a grant of `count` permits towards the turns of a limiter and of its fair lane.
+
+    A turn has as many grants as the weight. Under a high rate each grant has several permits, so a turn that counted
+    permits would end with its first grant, whatever the weight.
+    """
+    limiter.starts_left = max(0, limiter.starts_left - count)
+    limiter.is_in_turn = limiter.starts_left > 0
+    if not limiter.fair_key:
+        limiter.turn.ended_at = now_s
+        return
+
+    weight = weights.of(limiter.fair_key)
+    limiter.turn.use(weight, now_s)
+    for bucket in limiter.buckets:
+        if turn := bucket.turns.get(limiter.fair_key):
+            turn.use(weight, now_s)
+
+
+def forget_unused_turns(limits: LimitState) -> None:
+    """Remove the turns of the fair lanes that have no limiter any more."""
+    fair_keys = {limiter.fair_key for limiter in limits.limiters.values()}
+    for bucket in limits.buckets.values():
+        for fair_key in bucket.turns.keys() - fair_keys:
+            del bucket.turns[fair_key]

@@ -1,0 +1,78 @@
+"""The steps that wait for one rate start in the order of their tasks' priorities."""
+
+import pytest
+
+from celeriac import Limit, durable
+
+PROVIDER = Limit("provider", rate="1/s")
+PAGE = durable.Step("page", limits=[PROVIDER])
+
+
+@pytest.fixture
+def sync(app, did):
+    @app.task(durable=True, limits=[Limit("one each", max_concurrency=1, by="account")])
+    def sync(account, pages):
+        for _ in range(pages):
+            durable.step(PAGE, did, account)
+
+    return sync
+
+
+@pytest.mark.parametrize(
+    ("backfills", "low", "high"),
+    [(10, None, "high"), (10, 3, 4), pytest.param(300, "low", None, marks=pytest.mark.slow)],
+)
+def test_an_urgent_task_gets_every_token_while_it_waits(sandbox, did, sync, backfills, low, high):
+    for account in range(backfills):
+        sync.apply_async((account, 5), priority=low)
+    sandbox.advance(3.5)
+    did.clear()
+
+    sync.apply_async(("urgent", 4), priority=high)
+    sandbox.advance(8)
+
+    assert did[:4] == ["urgent"] * 4
+    assert len(did) >= 7
+
+
+def test_equally_urgent_tasks_all_get_on(sandbox, did, sync):
+    results = [sync.apply_async((account, 3), priority="high") for account in range(4)]
+    sync.apply_async(("backfill", 3), priority="low")
+    sandbox.advance(11.5)
+
+    assert all(result.successful() for result in results)
+    assert "backfill" not in did
+
+
+def test_urgent_steps_and_urgent_calls_pass_a_backlog_of_the_other_kind(app, sandbox, did, sync):
+    call = app.task(name="call", limits=[PROVIDER])(lambda name: did(name, None))
+    for account in range(10):
+        sync.apply_async((account, 5), priority="low")
+        call.apply_async(["backfill"], priority="low")
+    sandbox.advance(3.5)
+
+    did.clear()
+    call.apply_async(["urgent call"], priority="high")
+    sandbox.advance(2)
+    assert did[0] == "urgent call"
+
+    did.clear()
+    sync.apply_async(("urgent steps", 3), priority="high")
+    sandbox.advance(4)
+    assert did[:3] == ["urgent steps"] * 3
+
+
+def test_an_urgent_step_that_does_not_come_back_holds_others_up_only_briefly(app, sandbox, did, sync):
+    @app.task(name="urgent", durable=True)
+    def urgent():
+        durable.step(PAGE, did, "urgent")
+
+    backfill = sync.apply_async(("backfill", 3), priority="low")
+    sandbox.advance(0.1)
+    urgent.apply_async(priority="high")
+    sandbox.advance(0.1)
+    app.operations.queues.pause_task("urgent")
+    sandbox.advance(6)
+
+    assert backfill.successful()
+    assert "urgent" not in did
