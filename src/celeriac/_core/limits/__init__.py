@@ -40,7 +40,7 @@ A limit that holds for all workers is counted in the state store. Before a job s
 For short jobs under a concurrency limit, the requests for each permit would cost more than the job. The node therefore
 takes the permits of several jobs at once, and prefetches those jobs (`_core/engine/reserve.py`).
 
-A durable task keeps its permits from one run to the next, unless it waits in between (`kept_permits.py`,
+A durable task keeps its permits from one run to the next, unless its code waits in between (`kept_permits.py`,
 `_core/engine/kept_permits.py` and `worker/node/kept_permits.py`).
 
 Three other parties use a bucket:

@@ -1,8 +1,8 @@
 """The permits that a durable task keeps under its concurrency limits while it is between two runs.
 
 A permit usually belongs to a node, and ends with the run. A durable task, however, also ends a run where its code does
-not wait, for example because its worker is stopping. If another call took the permit then, it would run between two
-steps that rely on the limit as a lock.
+not wait, for example because its worker is stopping, or because a step waits for its rate or its retry. If another call
+took the permit then, it would run between two steps that rely on the limit as a lock.
 
 The task therefore becomes a permit holder. It appears in `BucketRecord.running` as a node does, and has a lease of its
 own, whose value is a `KeptPermits`. Any message of the task may then run without a new permit, because the journal lets
@@ -22,7 +22,10 @@ from celeriac._core.model.marks.durable import COPY_PROPERTY, SENT_PROPERTY
 from celeriac._core.model.message import Message
 
 KEPT_S = 3600.0
-"""The lease of a holder. It has to outlast a deploy and a backlog, and is also how long a lost message blocks a key."""
+"""How long a holder's lease lasts after its message is due.
+
+It has to outlast a deploy and a backlog, and is also how long a lost message blocks a key.
+"""
 HOLDER_START = "task:"
 """Tells the name of a holder from that of a node."""
 
@@ -38,6 +41,13 @@ class KeptPermits(Struct, frozen=True, omit_defaults=True):
     """The POSIX time from which the message is expected to wait in that lane. A node that has it postpones this."""
     interrupted: str | None = None
     """The `stamp_of` the message whose run was interrupted, or None if the task has paused."""
+    wait_s: float = 0.0
+    """The delay of its message. Renewals add it too, because the timer of an earlier wait may cause one meanwhile."""
+
+    @property
+    def lease_s(self) -> float:
+        """How long the permits last without a renewal."""
+        return KEPT_S + self.wait_s
 
 
 def lanes_of_holders(leases: Iterable[KeptPermits], now: float) -> frozenset[str]:
