@@ -1,4 +1,4 @@
-"""The three recipes for whole jobs keep their promises on PostgreSQL, with real workers that are killed.
+"""The recipes for whole jobs keep their promises on PostgreSQL, with real workers that are killed.
 
 test_sessions.py runs the commands and the tests that the pages show. Here, a request or a write is held up at the moment
 that matters, so no test depends on hitting that moment by chance.
@@ -18,7 +18,7 @@ from zoneinfo import ZoneInfo
 import httpx
 import pytest
 from starlette.applications import Starlette
-from starlette.responses import Response
+from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from celeriac.operations import FailureFilter
@@ -35,6 +35,7 @@ pytestmark = pytest.mark.slow
     [
         ("outgoing-webhooks", ["webhooks.py"]),
         ("import-a-file", ["importer.py"]),
+        ("sync-accounts", ["accounts.py"]),
         ("billing-by-period", ["billing/models.py", "billing/tasks.py", "billing/customers.py"]),
     ],
 )
@@ -476,3 +477,81 @@ def test_monthly_invoices_take_their_months_and_outlast_an_error_of_the_provider
     """)
     collected = [(request.body["day"], request.body["cents"]) for request in receiver.requests["invoices"]]
     assert collected == [("2050-06-30", 30), ("2050-06-30", 30), ("2050-07-31", 31)]
+
+
+# Sync accounts
+
+
+class Provider:
+    """An API with `pages` for each account. A request in `busy` is refused once, and one in `silent` is held up."""
+
+    def __init__(self):
+        self.pages = defaultdict(lambda: 4)
+        self.requests = []
+        self.times = []
+        self.busy = set()
+        self.silent = set()
+
+    async def answer(self, request):
+        account, page = asked = request.path_params["account"], int(request.query_params["cursor"] or 1)
+        self.requests.append(asked)
+        self.times.append(time.time())
+        while asked in self.silent:  # noqa: ASYNC110 - another thread changes it
+            await asyncio.sleep(0.02)
+
+        if asked in self.busy:
+            self.busy.remove(asked)
+            return Response(None, 429, {"Retry-After": "2"})
+        next_cursor = str(page + 1) if page < self.pages[account] else None
+        return JSONResponse({"records": [{"id": str(page), "name": "Ada"}], "next": next_cursor})
+
+    def wait_for(self, account, page):
+        eventually(lambda: (account, page) in self.requests, WAIT_S, f"page {page} of {account}")
+
+
+@pytest.fixture
+def provider(monkeypatch):
+    provider = Provider()
+    with serving(Starlette(routes=[Route("/{account}", provider.answer)])) as client:
+        monkeypatch.setenv("PROVIDER_URL", str(client.base_url))
+        yield provider
+        provider.silent.clear()
+
+
+@pytest.fixture
+def accounts(tmp_path, postgres_url, provider):
+    with Recipe("sync-accounts", tmp_path, postgres_url) as recipe:
+        yield recipe
+
+
+def test_an_account_stays_locked_through_retry_after_a_deploy_and_a_kill(accounts, provider):
+    provider.pages["sales"] = 5
+    provider.busy.add(("sales", 2))
+    provider.silent.add(("sales", 4))
+    results = accounts.program.backfill("acme", ["sales", "sales"])
+    old_worker = accounts.start_worker("-c", "2", "-n", "old")
+    provider.wait_for("sales", 2)
+    assert old_worker.stop() == 0
+
+    accounts.start_worker("-c", "2", "-n", "killed")
+    provider.wait_for("sales", 4)
+    accounts.site.kill_workers()
+    provider.silent.clear()
+    accounts.start_worker("-c", "2", "-n", "new")
+
+    assert [result.get(WAIT_S) for result in results] == [5, 5]
+    assert [page for _, page in provider.requests] == [1, 2, 2, 3, 4, 4, 5, 1, 2, 3, 4, 5]
+    assert provider.times[2] - provider.times[1] > 1.9  # a token may be granted slightly ahead
+
+
+def test_an_urgent_sync_gets_most_requests_beside_a_backfill_on_two_workers(accounts, provider):
+    provider.pages["sales"] = 8
+    for name in ("one", "two"):
+        accounts.start_worker("-c", "2", "-n", name, is_awaited=False)
+    accounts.program.backfill("acme", [f"old{number}" for number in range(30)])
+    eventually(lambda: len(provider.requests) >= 5, WAIT_S, "the backfill to begin")
+
+    assert accounts.program.sync_now("acme", "sales").get(WAIT_S) == 8
+
+    during = provider.requests[provider.requests.index(("sales", 1)) : provider.requests.index(("sales", 8))]
+    assert len(during) <= 3 * 7  # in turn with the backfill, it would be 31 * 7
