@@ -12,6 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 
 from celeriac.adapters.sql import schema
+from celeriac.adapters.sql.dialects import for_creation
 from celeriac.adapters.sqlite.schema import MIGRATIONS, migrate
 
 DIALECTS = (postgresql.dialect(), mysql.dialect(), sqlite.dialect())
@@ -29,8 +30,9 @@ def of_components() -> dict[str, dict[str, Any]]:
 def _sql_lines(component: schema.Component) -> Iterator[str]:
     """Yield the statements that create the tables, in each dialect."""
     for table in component.tables:
-        for statement in (sa.schema.CreateTable(table), *map(sa.schema.CreateIndex, table.indexes)):
-            for dialect in DIALECTS:
+        for dialect in DIALECTS:
+            creation = sa.schema.CreateTable(for_creation(table, dialect))
+            for statement in (creation, *map(sa.schema.CreateIndex, table.indexes)):
                 yield f"{dialect.name}: {_on_one_line(str(statement.compile(dialect=dialect)))}"
 
 

@@ -16,7 +16,6 @@ from typing import Any, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy import exc as sa_exc
-from sqlalchemy.dialects import mysql, oracle
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import TypeEngine
@@ -196,32 +195,63 @@ def connect_arguments(url: sa.URL, timeout_s: float) -> dict[str, Any]:
 # ---------------------------------------------------------------- types and the clock
 
 
+class _Native(sa.TypeDecorator):  # type: ignore[type-arg] # it is not generic in SQLAlchemy 1.4
+    """A type of one of SQLAlchemy's dialects. The dialect is imported only when a database of its family uses the type."""
+
+    impl = sa.types.NullType
+    cache_ok = True
+
+    def __init__(self, family: str, name: str, *args: Any, **options: Any) -> None:
+        super().__init__()
+        self.family = family
+        self.name = name
+        self._args = args
+        self._options = options
+
+    def load_dialect_impl(self, dialect: sa.Dialect) -> TypeEngine[Any]:
+        kind = getattr(importlib.import_module(f"sqlalchemy.dialects.{self.family}"), self.name)
+        return dialect.type_descriptor(kind(*self._args, **self._options))
+
+
 def _on_mysql(usual: TypeEngine[T], there: TypeEngine[Any]) -> TypeEngine[T]:
     """Return a column type that is `there` on MySQL and MariaDB, and `usual` on all other databases."""
     # SQLAlchemy 1.4 takes one dialect for each variant.
     return usual.with_variant(there, "mysql").with_variant(there, "mariadb")
 
 
-BYTES = _on_mysql(sa.LargeBinary(), mysql.LONGBLOB())
-TEXT = _on_mysql(sa.Text(), mysql.LONGTEXT(charset="utf8mb4"))
-KEY = _on_mysql(sa.LargeBinary(), sa.VARBINARY(1000)).with_variant(oracle.RAW(1000), "oracle")
+BYTES = _on_mysql(sa.LargeBinary(), _Native(MYSQL, "LONGBLOB"))
+TEXT = _on_mysql(sa.Text(), _Native(MYSQL, "LONGTEXT", charset="utf8mb4"))
+KEY = _on_mysql(sa.LargeBinary(), sa.VARBINARY(1000)).with_variant(_Native(ORACLE, "RAW", 1000), "oracle")
 SERIAL = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
 # A time in seconds needs a float of 8 bytes. SQLAlchemy 1.4 has no `Double`, so `Float` stands in for it. Without a
 # precision, that has 8 bytes everywhere but on MySQL.
-SECONDS: TypeEngine[float] = _on_mysql(getattr(sa, "Double", sa.Float)(asdecimal=False), mysql.DOUBLE(asdecimal=False))
-MOMENT = _on_mysql(sa.DateTime(), mysql.DATETIME(fsp=6))
+SECONDS: TypeEngine[float] = _on_mysql(
+    getattr(sa, "Double", sa.Float)(asdecimal=False), _Native(MYSQL, "DOUBLE", asdecimal=False)
+)
+MOMENT = _on_mysql(sa.DateTime(), _Native(MYSQL, "DATETIME", fsp=6))
 
 NEVER = 1e18
 """The expiry time of a row that does not expire."""
 
 
+NEVER_REUSES_IDS = "never_reuses_ids"
+"""In a table's ``info``, it stands for ``sqlite_autoincrement``, which would import that dialect for every database."""
+
+
+def for_creation(table: sa.Table, dialect: sa.Dialect) -> sa.Table:
+    """Add the options with which a dialect has to create a table, and return that. Other dialects ignore them."""
+    if dialect.name == SQLITE and table.info.get(NEVER_REUSES_IDS):
+        table.dialect_kwargs["sqlite_autoincrement"] = True
+    return table
+
+
 def name_type(length: int = 255) -> TypeEngine[str]:
     """Return the type of a name or id. It is case-sensitive also on MySQL."""
-    exact = mysql.VARCHAR(length, charset="utf8mb4", collation="utf8mb4_bin")
+    exact = _Native(MYSQL, "VARCHAR", length, charset="utf8mb4", collation="utf8mb4_bin")
     return _on_mysql(sa.String(length), exact)
 
 
-NAMES = _on_mysql(sa.Text(), mysql.MEDIUMTEXT(charset="utf8mb4", collation="utf8mb4_bin"))
+NAMES = _on_mysql(sa.Text(), _Native(MYSQL, "MEDIUMTEXT", charset="utf8mb4", collation="utf8mb4_bin"))
 """The type of a text with any number of names or ids."""
 
 

@@ -14,6 +14,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
+from functools import cache
 from hashlib import sha256
 from typing import Any
 
@@ -32,7 +33,18 @@ from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 from celeriac.adapters.sql import chords, schema
 from celeriac.adapters.sql.by_key import delete_some
 from celeriac.adapters.sql.database import BATCH_ROWS, CLEAN_EACH_S, Database, Row, cleanup_pause_s
-from celeriac.adapters.sql.dialects import BYTES, MOMENT, MYSQL, NEVER, POSTGRESQL, SECONDS, SERIAL, TEXT, name_type
+from celeriac.adapters.sql.dialects import (
+    BYTES,
+    MOMENT,
+    MYSQL,
+    NEVER,
+    NEVER_REUSES_IDS,
+    POSTGRESQL,
+    SECONDS,
+    SERIAL,
+    TEXT,
+    name_type,
+)
 from celeriac.adapters.sql.rows import columns_of, done_at, record_of
 from celeriac.adapters.sql.statements import BulkInsert, fetch, notify
 
@@ -84,8 +96,20 @@ def _table(name: str, schema_name: str | None, kind: str, *columns: sa.Column[An
         *columns,
         sa.Column("expires_at", SECONDS),
         schema=schema_name,
-        sqlite_autoincrement=True,
+        info={NEVER_REUSES_IDS: True},
     )
+
+
+@cache
+def _tables(
+    tasks: tuple[str, str | None], groups: tuple[str, str | None], *, by_search_path: bool
+) -> tuple[sa.Table, sa.Table]:
+    """Return both tables, each given by its name and schema. All backends of a process share them, so do not change them."""
+    tables = task_table(*tasks), group_table(*groups)
+    if by_search_path:
+        for table in tables:
+            _leave_to_search_path(table)
+    return tables
 
 
 def _leave_to_search_path(table: sa.Table) -> None:
@@ -240,16 +264,13 @@ class Results:
             raise StoreMisconfigured(
                 "database_table_names and database_table_schemas must be dictionaries with the keys 'task' and 'group'"
             )
-        self.tables = (
-            task_table(names.get("task") or "celery_taskmeta", schemas.get("task")),
-            group_table(names.get("group") or "celery_tasksetmeta", schemas.get("group")),
-        )
-
         # The two differ if the user has named no schema, and our own tables are in PostgreSQL's schema "celeriac".
         # Celery's tables must then stay where Celery looks for them.
-        if db.schema != db.named_schema:
-            for table in self.tables:
-                _leave_to_search_path(table)
+        self.tables = _tables(
+            (names.get("task") or "celery_taskmeta", schemas.get("task")),
+            (names.get("group") or "celery_tasksetmeta", schemas.get("group")),
+            by_search_path=db.schema != db.named_schema,
+        )
         self._clean_at = -math.inf
 
     def prepare(self) -> None:

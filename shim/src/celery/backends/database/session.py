@@ -8,6 +8,7 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from celeriac.adapters.sql.dialects import for_creation
 from celeriac.adapters.sql.results import group_table, task_table
 
 ResultModelBase: Any = orm.declarative_base(name="ResultModelBase")
@@ -36,7 +37,7 @@ class SessionManager:
     def prepare_models(self, engine: Any) -> None:
         """Create the result tables under their default names, and those of other models of `ResultModelBase`."""
         for table in (task_table(), group_table()):  # the models lack the columns that older databases lack
-            table.create(engine, checkfirst=True)
+            for_creation(table, engine.dialect).create(engine, checkfirst=True)
         ResultModelBase.metadata.create_all(engine)
 
     def session_factory(self, dburi: str, **options: Any) -> Any:
