@@ -8,6 +8,9 @@ COPY requirements.txt .
 COPY vendor vendor
 RUN pip install --no-cache-dir -r requirements.txt
 COPY proj proj
+# The worker's user cannot write bytecode, so whatever is not compiled now is compiled at every start.
+# pip has compiled the packages. With uv, set UV_COMPILE_BYTECODE=1 before you install them.
+RUN python -m compileall -q -x site-packages /usr/local/lib proj
 USER 1000
 
 # In this form the worker is process 1: it receives SIGTERM, and reaps orphans itself.

@@ -9,6 +9,9 @@ COPY vendor vendor
 # The wheel's name includes its commit.
 RUN pip install --no-cache-dir "$(ls vendor/celeriac-*.whl)[django,postgresql,web]" -r requirements.txt
 COPY . .
+# The service's user cannot write bytecode, so whatever is not compiled now is compiled at every start.
+# pip has compiled the packages. With uv, set UV_COMPILE_BYTECODE=1 before you install them.
+RUN python -m compileall -q -x site-packages /usr/local/lib .
 USER 1000
 
 # Give every command as a list. A shell would not pass SIGTERM on.
