@@ -41,6 +41,7 @@ NOT_FOREIGN = {
     "_settings/": """_PORT _added _base_dir _derived _is_loading _lock _mutable_defaults _on_loaded _pending _read_again
         _reported _source""",
     "testing/": "_schedules undo",
+    "worker/": "_start_check",
     "celery/": """_all_events _ask _backend _by_kind _cls _config_source _fallbacks _found _get_result_meta
         _open_schedule _params_from_url _read_steps _source _tracer _unscheduled_due_time as_dict make_own""",
     "celery/_attributes.py": "_before_assignment",

@@ -20,7 +20,7 @@ CLOSED_NAMES = {"make_backend", "make_broker", "make_state_store", "producer", "
 
 EXEMPT = {
     "celeriac.cli.commands.serve",  # is the server of a store
-    "celeriac.cli.commands.worker.probe",  # opens the servers as a part of a worker's startup
+    "celeriac.cli.worker_check",  # opens the servers as a part of a worker's startup
 }
 
 

@@ -211,8 +211,8 @@ def import_before_fork(row: Adapter, url: str) -> None:
         return
     with suppress(Exception):  # the process that opens the store reports the error, with its fix
         _load(row, url, BrokerMisconfigured)
-        import_for_url = _load(row._replace(path=DRIVER_IMPORTS[row.name]), url, BrokerMisconfigured)
-        import_for_url(url)
+        if path := DRIVER_IMPORTS[row.name]:
+            _load(row._replace(path=path), url, BrokerMisconfigured)(url)
 
 
 def require_driver(package: str, *, needed_by: str, extra: str) -> None:

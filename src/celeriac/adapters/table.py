@@ -167,10 +167,10 @@ BACKENDS: tuple[Adapter, ...] = (
 )
 """The built-in result backends, sorted by name."""
 
-DRIVER_IMPORTS = {"django": "sql.django:import_django_driver", "sql": "sql.database:import_driver"}
+DRIVER_IMPORTS = {"django": "sql.django:import_django_driver", "redis": "", "sql": "sql.database:import_driver"}
 """By name, the adapters that a worker imports before it forks, each with a function that imports the driver for a URL.
 
-They are slow to import, and their import opens no connection and starts no thread.
+Their import opens no connection and starts no thread. An adapter without a function imports its driver itself.
 """
 
 _NOT_BUILT_IN = Adapter("", (), "")

@@ -170,6 +170,22 @@ class EmbeddedBeat:
         self._new_service = partial(Service, app, None, schedule_filename, scheduler_cls)
         self.service = self._new_service()
         self._stopping = threading.Event()
+        self._hold: tuple[int, int] | None = None
+        """Between `hold` and `release`, the pipe on which the scheduler's process or thread waits."""
+
+    def hold(self) -> None:
+        """Keep the scheduler from starting until `release`. Call this before `running`."""
+        self._hold = os.pipe()
+
+    def release(self) -> None:
+        """Let the scheduler start. Call this once after `hold`, in the process that enters `running`."""
+        assert self._hold is not None
+        os.write(self._hold[1], b"!")
+        self._hold = None
+
+    def _await_release(self) -> None:
+        if (pipe := self._hold) is not None:
+            os.read(pipe[0], 1)
 
     @contextmanager
     def running(self, logs: LogOptions, *, on_thread: bool = False) -> Iterator[None]:
@@ -178,7 +194,7 @@ class EmbeddedBeat:
             worker_pid = os.getpid()
             pid = fork()
             if pid == 0:
-                run_and_exit(lambda: _supervise(self.service, logs, worker_pid))
+                run_and_exit(lambda: _supervise(self.service, logs, worker_pid, self._await_release))
             stop: Callable[[], None] = partial(_terminate, pid)
         else:
             threading.Thread(target=self._run_on_thread, name="beat", daemon=True).start()
@@ -191,6 +207,7 @@ class EmbeddedBeat:
 
     def _run_on_thread(self) -> None:
         """Run the scheduler, and a new one whenever it fails."""
+        self._await_release()
         backoff = Backoff(_RESTART_FIRST_S, _RESTART_MAX_S)
         while not self._stopping.is_set():
             try:
@@ -203,10 +220,10 @@ class EmbeddedBeat:
 
     def _stop_thread(self) -> None:
         self._stopping.set()
-        self.service.stop(wait=True)
+        self.service.stop(wait=self._hold is None)
 
 
-def _supervise(service: Service, logs: LogOptions, worker_pid: int) -> int:
+def _supervise(service: Service, logs: LogOptions, worker_pid: int, await_release: Callable[[], None]) -> int:
     """Keep a scheduler process running until SIGTERM.
 
     This runs in a process that the worker has forked. It forks the scheduler's process, and again whenever that ends.
@@ -219,6 +236,7 @@ def _supervise(service: Service, logs: LogOptions, worker_pid: int) -> int:
     for signum in (Signals.SIGINT, Signals.SIGQUIT, Signals.SIGHUP):
         set_handler(signum, ignore_signal)
     set_handler(Signals.SIGTERM, _exit)
+    await_release()
 
     backoff = Backoff(_RESTART_FIRST_S, _RESTART_MAX_S)
     own_pid = os.getpid()

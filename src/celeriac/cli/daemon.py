@@ -3,15 +3,19 @@
 To *detach* is to fork and to continue in the child, in the background. The original, *foreground* process waits on a
 pipe, and the child still prints to the terminal, so that the user sees an error of the start and gets its exit code.
 Once the start has succeeded, `release_terminal` writes a byte to the pipe, and the foreground process exits with 0.
+
+A worker learns that only after it has forked, and its other processes must not inherit the terminal. It therefore takes
+two steps: `leave_terminal` before it forks, and later `report_started`, or `show_failed_start`, which uses the pipe.
 """
 
 from __future__ import annotations
 
+import io
 import os
-import shutil
 import socket
 import sys
 from collections.abc import Callable
+from contextlib import redirect_stderr, suppress
 from typing import TYPE_CHECKING, TypeVar
 
 import click
@@ -71,7 +75,7 @@ daemon_options = stacked(
 
 
 class _Detaching:
-    """The state between the fork and `release_terminal`."""
+    """The state between the fork and the report to the foreground process."""
 
     started_fd = -1
     """The pipe on which the foreground process waits, or -1 if this process is not detaching."""
@@ -149,7 +153,13 @@ def detach_now(logfile: str | None) -> None:
 
 def release_terminal() -> None:
     """Redirect the standard streams and let the foreground process exit with 0. Does nothing unless detaching."""
-    if _Detaching.started_fd < 0:
+    leave_terminal()
+    report_started()
+
+
+def leave_terminal() -> None:
+    """Redirect the standard streams, while the foreground process keeps waiting. Does nothing unless detaching."""
+    if _Detaching.stderr_fd < 0:
         return
 
     sys.stdout.flush()
@@ -159,20 +169,44 @@ def release_terminal() -> None:
     for target, source in enumerate((null, null, _Detaching.stderr_fd)):
         os.dup2(source, target)
 
-    try:
-        os.write(_Detaching.started_fd, b"!")
-    except BrokenPipeError:
-        pass  # the foreground process was interrupted
-    finally:
-        for descriptor in (null, _Detaching.stderr_fd, _Detaching.started_fd):
-            os.close(descriptor)
-        _Detaching.started_fd = -1
+    os.close(null)
+    os.close(_Detaching.stderr_fd)
+    _Detaching.stderr_fd = -1
+
+
+def report_started() -> None:
+    """Let the foreground process exit with 0. Does nothing unless detaching."""
+    _tell_foreground(b"\0")
+
+
+def show_failed_start(error: CommandError) -> None:
+    """Show an error on the real standard error, which the log may have replaced, and in the foreground process."""
+    with redirect_stderr(sys.__stderr__):
+        error.show()
+    show_in_foreground(error)
+
+
+def show_in_foreground(error: CommandError) -> None:
+    """Have the foreground process print an error, if it is still waiting."""
+    with redirect_stderr(io.StringIO()) as text:
+        error.show()
+    _tell_foreground(text.getvalue().encode(errors="backslashreplace"))
+
+
+def _tell_foreground(data: bytes) -> None:
+    if _Detaching.started_fd < 0:
+        return
+    descriptor, _Detaching.started_fd = _Detaching.started_fd, -1
+    with suppress(BrokenPipeError), os.fdopen(descriptor, "wb") as pipe:  # that process may have been interrupted
+        pipe.write(data)
 
 
 def _switch_interpreter(executable: str | None) -> None:
     """Run the same command line under the interpreter of ``--executable``, unless this process is already that run."""
     if not executable or os.environ.pop(_EXECUTED, ""):
         return
+    import shutil  # imported lazily: it loads the libraries for compression, which a worker would keep
+
     path = shutil.which(executable)
     if path is None:
         raise CommandError(f"--executable {executable}: no such program.", "Name a Python interpreter.", EXIT_USAGE)

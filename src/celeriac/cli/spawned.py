@@ -101,7 +101,9 @@ def _run() -> int:
             # returns, because a thread that ended under the patch would have another identifier than it began with.
             suspend_patch(launch.config.green_pool)
             tasks = app._celeriac.load_tasks()
-            return node_main(worker, tasks, channel.detach(), launch.parent_pid, was_running=launch.was_running)
+            return node_main(
+                worker, tasks, channel.detach(), launch.parent_pid, was_running=launch.was_running, check=launch.check
+            )
     except (CommandError, CeleriacError) as exc:
         (exc if isinstance(exc, CommandError) else to_command_error(exc)).show()
         return EXIT_FATAL

@@ -26,8 +26,9 @@ The supervisor (`supervisor.py`) is the main process of a prefork worker. It for
 signals, and restarts a node that dies. It has no threads and no connections, so that forking it is safe.
 
 The node (`node/loop.py`) claims, dispatches and settles messages. It runs no task code. `node/build.py` assembles it
-for every kind of worker. It reports what happens to its *observers* (`observers/`), which are the log, events, the
-history, mail, metrics and signals (docs/design/worker.md).
+for every kind of worker. Before that, the first node checks the stores for the command line (`start_check.py`). It
+reports what happens to its *observers* (`observers/`), which are the log, events, the history, mail, metrics and
+signals (docs/design/worker.md).
 
 The children (`child/main.py`) run tasks in one of the pools of `_core/pools/`. A task may start other programs, so each
 child leads a process group, which is killed with it.

@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from celeriac._core.pools.spawner import Exited, Signalled, Spawned, SpawnerEvent
 from celeriac._core.system.channels import receive_message, send_message
+from celeriac.worker.start_check import CheckOutcome
 
 _Incoming = TypeVar("_Incoming")
 
@@ -50,6 +51,12 @@ class ShareSlotTable(_Message, frozen=True):
 
     offset: int
     size: int
+
+
+class Checked(_Message, frozen=True):
+    """The outcome of the node's start check. After a failure, the node exits."""
+
+    outcome: CheckOutcome
 
 
 class Ready(_Message, frozen=True):
@@ -186,7 +193,7 @@ class WorkerEnded(_Message, frozen=True):
 
 
 FromNode = Union[
-    SpawnRequest, SignalChild, ShareSlotTable, Ready, PoolsReady, ExitChosen, ShuttingDown, ForwardedSignal
+    SpawnRequest, SignalChild, ShareSlotTable, Checked, Ready, PoolsReady, ExitChosen, ShuttingDown, ForwardedSignal
 ]
 ToNode = Union[ChildSpawned, ChildExited, SignalReceived, NodeCall]
 FromMain = Union[MainExited, ForwardedSignal, PoolEnded, NodeCall]
@@ -290,6 +297,10 @@ class SupervisorSpawner:
     def kill(self, child: int, signum: int) -> None:
         """Request that a signal be sent to a child."""
         self._send(SignalChild(child, signum))
+
+    def checked(self, outcome: CheckOutcome) -> None:
+        """Report the outcome of the start check."""
+        self._send(Checked(outcome))
 
     def ready(self) -> None:
         """Report that this node is ready to consume."""

@@ -25,6 +25,7 @@ from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.child.main import ChildPosition, connect_child
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import FromNode, ProcessChannel, ShareSlotTable, SlotTableRegion, StartProcess
+from celeriac.worker.start_check import CheckFunction
 
 _PROGRAM = (
     "import sys; "
@@ -55,6 +56,8 @@ class Launch(Struct, frozen=True, kw_only=True):
     """For a child, its index and pool, and where it finds the shared memory for its running jobs. None for the node."""
     was_running: bool = False
     """For the node: see `NodeHost.was_running`."""
+    check: CheckFunction | None = None
+    """For the node: the start check, if it has to make one."""
 
 
 class ProcessStarter:
@@ -92,10 +95,10 @@ class ProcessStarter:
         read yet. The copies keep those connections open.
         """
 
-    def start_node(self, *, was_running: bool) -> tuple[int, ProcessChannel[FromNode]]:
+    def start_node(self, *, was_running: bool, check: CheckFunction | None) -> tuple[int, ProcessChannel[FromNode]]:
         """Start a node, and return its process id and the channel to it."""
         options = pickle_each({**self._worker.options, "": type(self._worker)})
-        launch = replace(self._launch, parent_pid=os.getpid(), options=options, was_running=was_running)
+        launch = replace(self._launch, parent_pid=os.getpid(), options=options, was_running=was_running, check=check)
         # With gevent or eventlet, the node imports the app with a patched standard library, as the main process does,
         # because the app may apply that patch itself.
         pid, channel = _start("celeriac-node", launch.config.green_pool or "")

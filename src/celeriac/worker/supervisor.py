@@ -9,6 +9,7 @@ The supervisor does the following, and talks to the node with the messages in `c
 
 - It starts the node, and each child that the node requests. It passes the node its ends of the child's sockets, so jobs
   and outcomes do not go through the supervisor. It also gives each child access to the slot table.
+- It has the first node make the start check, and reports the outcome (`celeriac.worker.start_check`).
 - It sends signals to children on the node's behalf, reaps the children that exit, and reports their exits to the node.
 - It forwards shutdown signals to the node, and kills a node that has not exited some seconds after the grace period.
 - When the node ends, it kills all remaining children. Unless the node has exited on purpose, or has failed before any
@@ -32,6 +33,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING, NoReturn
+
+from msgspec.structs import replace
 
 from celeriac._core.model.calls.policy import GREEN_POOLS
 from celeriac._core.model.errors import ImproperlyConfigured
@@ -70,6 +73,7 @@ from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.child.main import ChildPosition, connect_child, map_slot_table, run_child
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import (
+    Checked,
     ChildExited,
     ChildSpawned,
     ExitChosen,
@@ -92,6 +96,7 @@ from celeriac.worker.main_signals import MainSignals
 from celeriac.worker.node.main import EXIT_FATAL, EXIT_GIVEN_UP, node_main
 from celeriac.worker.process import thread_names
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
+from celeriac.worker.start_check import CheckFailure, CheckFunction, CheckOutcome, CheckResult
 
 if TYPE_CHECKING:
     from celeriac.worker.spawning import ProcessStarter
@@ -192,6 +197,14 @@ class Supervisor:
         """The exit code after a stop signal, if no node supplies one."""
         self._is_cold_stop = False
 
+        self._check = worker._start_check  # noqa: SLF001 - not for applications
+        """The start check, until its outcome has arrived."""
+        self._was_check_killed = False
+        self._early_hangup_source = ""
+        """The process that has received SIGHUP during that check. A restart would skip the purge, so it has to wait."""
+        self._failed_check_code: int | None = None
+        """The exit code of the worker after a failure of that check, however the node ends."""
+
         self._node_ready = False
         self._backoff = Backoff(_RESPAWN_FIRST_S, _RESPAWN_MAX_S)
         self._announced = False
@@ -248,13 +261,14 @@ class Supervisor:
         self._node_exit = None
         self._node_ready = False
         was_running = self._announced or was_restarted()
+        check = None if self._check is None else self._check.run
 
         try:
             if self._config.spawns_all:
                 assert self._starter is not None
-                self._node_pid, self._channel = self._starter.start_node(was_running=was_running)
+                self._node_pid, self._channel = self._starter.start_node(was_running=was_running, check=check)
             else:
-                self._node_pid, self._channel = self._fork_node(was_running=was_running)
+                self._node_pid, self._channel = self._fork_node(was_running=was_running, check=check)
         except OSError as exc:
             log.critical("cannot start the node: %s", describe_error(exc), extra={"action": "node_not_started"})
             return False
@@ -262,13 +276,14 @@ class Supervisor:
         self.selector.register(self._channel, selectors.EVENT_READ, self._read_requests)
         return True
 
-    def _fork_node(self, *, was_running: bool) -> tuple[int, ProcessChannel[FromNode]]:
+    def _fork_node(self, *, was_running: bool, check: CheckFunction | None) -> tuple[int, ProcessChannel[FromNode]]:
         ours, theirs = descriptor_pair()
         pid = fork()
         if pid == 0:
             os.close(ours)
             self._run_forked(
-                lambda: node_main(self._worker, self._tasks, theirs, self._pid, was_running=was_running), is_node=True
+                lambda: node_main(self._worker, self._tasks, theirs, self._pid, was_running=was_running, check=check),
+                is_node=True,
             )
         os.close(theirs)
         return pid, ProcessChannel(ours)
@@ -424,6 +439,8 @@ class Supervisor:
             self._is_exit_chosen = True
         elif isinstance(message, ShareSlotTable):
             self._replace_slot_table(SlotTableRegion(descriptors[0], message.offset, message.size))
+        elif isinstance(message, Checked):
+            self._on_checked(message.outcome)
         elif isinstance(message, PoolsReady):
             self._on_pools_ready()
         else:
@@ -449,6 +466,24 @@ class Supervisor:
                 os.close(self.slot_table_file.fd)
             self.slot_table_file = file._replace(fd=os.dup(file.fd))
 
+    def _on_checked(self, outcome: CheckOutcome) -> None:
+        check, self._check = self._check, None
+        assert check is not None
+        if isinstance(outcome, CheckFailure):
+            self._failed_check_code = outcome.exit_code
+        self._config = replace(self._config, banner=check.report(outcome))
+
+        if self._early_hangup_source and isinstance(outcome, CheckResult):
+            self.on_signal(Signals.SIGHUP, self._early_hangup_source)
+
+    def _on_check_killed(self, signum: int) -> None:
+        """Let the next node try once more, because the broker is not at fault. The second time, end the worker."""
+        if self._was_check_killed:
+            message = f"The process that checks the broker was killed twice, by signal {signum}."
+            hint = "Check whether the machine is out of memory. `celeriac report` checks the broker again."
+            self._on_checked(CheckFailure(message, hint, EXIT_UNAVAILABLE))
+        self._was_check_killed = True
+
     def _on_node_ready(self) -> None:
         self._node_ready = True
         if self._stops:
@@ -464,11 +499,7 @@ class Supervisor:
             announce_ready(self._config)
 
     def _reap(self) -> None:
-        """Report the children that have exited. If the node has, kill the rest, and decide whether the worker ends.
-
-        The worker ends with the node's exit code if the node has exited on purpose, or before any node was ready. A
-        negative code stands for a signal, and never ends the worker by itself.
-        """
+        """Report the children that have exited. If the node has, kill the rest, and decide whether the worker ends."""
         for child, pid in list(self._children.items()):
             status = try_reap(pid)
             if status is None:
@@ -491,9 +522,24 @@ class Supervisor:
         # Do this first: children must not keep running without their node.
         self._kill_children()
         code = exit_code(status)
-        if code in _GIVEN_UP and self._stops:
-            self._read_exit_chosen()
+        if self._check is not None or (code in _GIVEN_UP and self._stops):
+            self._read_last_messages()
         self._disconnect()
+
+        if self._check is not None and code < 0 and not self._stops:
+            self._on_check_killed(-code)
+        if self._failed_check_code is not None:
+            self._node_exit = self._failed_check_code
+        else:
+            self._judge_exit(node_pid, status)
+
+    def _judge_exit(self, node_pid: int, status: int) -> None:
+        """End the worker after a node's exit, or log why another node follows.
+
+        The worker ends with the node's exit code if the node has exited on purpose, or before any node was ready. A
+        negative code stands for a signal, and never ends the worker by itself.
+        """
+        code = exit_code(status)
 
         # During a shutdown, user code may have chosen the code.
         is_deliberate = code in _DELIBERATE_EXITS or self._is_exit_chosen or (self._stops > 0 and code not in _GIVEN_UP)
@@ -512,11 +558,13 @@ class Supervisor:
                 extra={"action": "node_died"},
             )
 
-    def _read_exit_chosen(self) -> None:
-        """Look for `ExitChosen` among the unread messages of a node that has exited. Its requests are void."""
+    def _read_last_messages(self) -> None:
+        """Look for `Checked` and `ExitChosen` among the unread messages of a node that has exited. Its requests are void."""
         with contextlib.suppress(EOFError):
             while self._channel is not None and (received := self._channel.receive()) is not None:
                 message, descriptors = received
+                if isinstance(message, Checked):
+                    self._on_checked(message.outcome)
                 self._is_exit_chosen |= isinstance(message, ExitChosen)
                 for fd in descriptors:
                     os.close(fd)
@@ -566,6 +614,8 @@ class Supervisor:
         """Handle a signal that the process named `source` has received."""
         if signum == Signals.SIGUSR1:
             self._log_all_stacks()
+        elif signum == Signals.SIGHUP and self._check is not None:
+            self._early_hangup_source = source
         elif signum in self._signals.handled:
             name = self._signals.translate(signum, source)
             if name:

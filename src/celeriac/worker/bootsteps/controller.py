@@ -26,6 +26,7 @@ from celeriac.worker.bootsteps.notifier import TaskNotifier
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.control.snapshot import ClaimedTask, NodeSnapshot
 from celeriac.worker.request import Request
+from celeriac.worker.start_check import StartCheck
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -82,6 +83,8 @@ class WorkController(MissingAttributeHints):
     """Set by `create_bootsteps`."""
     _relay_signal: Callable[..., None] | None = None
     """In a forked test worker, repeats a call of `notifier` in the test's process."""
+    _start_check: StartCheck | None = None
+    """Set only by the ``worker`` command."""
 
     _alternatives: ClassVar[Mapping[str, str]] = {
         "statedb": "keep your own state in a file or a database",

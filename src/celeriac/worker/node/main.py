@@ -30,6 +30,7 @@ from celeriac.worker.main_signals import request_warm_stop
 from celeriac.worker.node.build import NodeHost, build_node
 from celeriac.worker.process import STOP_SIGNALS, adopt_multiprocessing, reset_signals_in_forks
 from celeriac.worker.stacks import log_stacks
+from celeriac.worker.start_check import CheckFailure, CheckFunction, NodeStores
 
 log = logging.getLogger("celeriac.worker")
 
@@ -44,11 +45,17 @@ _GC_THRESHOLD = 20_000
 
 
 def node_main(
-    worker: WorkController, tasks: Mapping[str, Runnable], fd: int, parent_pid: int, *, was_running: bool
+    worker: WorkController,
+    tasks: Mapping[str, Runnable],
+    fd: int,
+    parent_pid: int,
+    *,
+    was_running: bool,
+    check: CheckFunction | None,
 ) -> int:
     """Set up a new process as the node, whose requests the supervisor answers on `fd`. Return its exit code.
 
-    `was_running` becomes `NodeHost.was_running`.
+    `was_running` becomes `NodeHost.was_running`. `check` is the start check, if this node has to make one.
     """
     die_with_parent(parent_pid)
     name_process("celeriac-node")
@@ -67,6 +74,13 @@ def node_main(
     for signum in STOP_SIGNALS:
         set_handler(signum, spawner.forward_signal)
 
+    stores = NodeStores(worker.app)
+    if check is not None:
+        outcome = check(worker.app, stores)
+        spawner.checked(outcome)
+        if isinstance(outcome, CheckFailure):
+            return outcome.exit_code
+
     host = NodeHost(
         partial(make_pool, config, spawner, selectors.DefaultSelector()),
         {name: task._celeriac.policy for name, task in tasks.items()},
@@ -75,6 +89,7 @@ def node_main(
         on_pools_ready=spawner.pools_ready,
         notify_main=spawner.shutting_down if config.runs_in_main else None,
         was_running=was_running,
+        stores=stores,
     )
 
     with ExitStack() as stack:

@@ -22,8 +22,8 @@ def detach() -> int:
     """Continue in a new session. The original process exits once the new one has started or failed.
 
     Returns:
-        In the new process, the writing end of a pipe. Write a byte to it once the start has succeeded, and the original
-        process exits with 0. In the original process, this function does not return.
+        In the new process, the writing end of a pipe. Write a zero byte to it once the start has succeeded, and the
+        original process exits with 0. It prints anything else. In the original process, this function does not return.
     """
     sys.stdout.flush()
     sys.stderr.flush()
@@ -35,10 +35,12 @@ def detach() -> int:
         os.setsid()
         return writer
 
-    # If the pipe is closed without a byte, the new process has failed.
+    # If the pipe is closed without that byte, the new process has failed.
     os.close(writer)
-    if os.read(reader, 1):
-        os._exit(0)
+    while text := os.read(reader, 4096):
+        if text == b"\0":
+            os._exit(0)
+        os.write(2, text)
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     os._exit(max(code, 1))
 
