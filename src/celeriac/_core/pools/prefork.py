@@ -274,13 +274,11 @@ class PreforkHost:
             self._seq = 0
 
             if isinstance(result, JobResult):
-                if self._may_hold(seq, result):
-                    encoded = encode_records(result.records) if result.records else b""
-                    if self._hold(seq, result.runtime_s, encoded):
-                        continue
-            elif self._hold(seq, result, b""):  # a success that needs only its acknowledgement
-                continue
-            else:
+                if self._hold_outcome(seq, result):
+                    continue
+            else:  # the run time of a success that needs only its acknowledgement
+                if self._hold(seq, result, b""):
+                    continue
                 result = JobResult(SUCCESS, ACK, result)
 
             if self._report(job, result):
@@ -304,8 +302,8 @@ class PreforkHost:
                 jobs.append(job)
         return jobs[:-1]
 
-    def _may_hold(self, seq: int, result: JobResult) -> bool:
-        """Return whether an outcome is a success of which the node needs only the run time and a small result."""
+    def _hold_outcome(self, seq: int, result: JobResult) -> bool:
+        """Do as `_hold` if the outcome is a success of which the node needs only the run time and a small result."""
         has_more = result.follow_ups or result.summary or result.retires or result.split is not None
         if has_more or result.state != SUCCESS or self._is_copy:
             return False
@@ -315,7 +313,9 @@ class PreforkHost:
 
         # The node could find the result in the slot table before it reads the job's STARTED from the socket, and would
         # then store that last.
-        return seq != self._kept_seq
+        if seq == self._kept_seq:
+            return False
+        return self._hold(seq, result.runtime_s, encode_records(result.records) if result.records else b"")
 
     def _hold(self, seq: int, runtime_s: float, encoded_records: bytes) -> bool:
         """Hold a success back if it was short and the slot table has room for it. Return whether it is held."""
