@@ -25,6 +25,7 @@ from celeriac._core.model.ports import (
     ChordStore,
     Lanes,
 )
+from celeriac._core.model.ports.lanes import LaneWeights
 from celeriac._core.model.stores.urls import mask_url, netloc, parse_url
 from celeriac.adapters.base.errors import StoreMisconfigured
 
@@ -121,6 +122,8 @@ class RemoteRequest(msgspec.Struct, frozen=True, array_like=True):
     """The lanes that claims leave out. They are sent with each claim, so that a restarted server knows them."""
     skipped_up_to: Mapping[str, Priority] = {}
     """For some of those lanes, the highest priority that is left out."""
+    weights: LaneWeights | None = None
+    """They may be large, so a claim has them only if the last reply has named another version."""
 
 
 Failure = Literal["unavailable", "rejected", "misconfigured"]
@@ -133,6 +136,8 @@ class RemoteReply(msgspec.Struct, frozen=True, array_like=True):
     value: msgspec.Raw
     is_unknown: bool = False
     """Whether `failure` is only a guess; see `celeriac._core.model.stores.unknown_errors.is_unknown`."""
+    weights_version: int = 0
+    """The version of the weights that the session has."""
 
 
 class Leases(Protocol):

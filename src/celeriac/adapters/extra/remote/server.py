@@ -13,13 +13,13 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import msgspec
 
 from celeriac._core.model.errors import BackendRejected, BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac._core.model.message import Priority
 from celeriac._core.model.ports import Subscription
+from celeriac._core.model.ports.lanes import LaneWeights
 from celeriac._core.model.stores.unknown_errors import is_unknown
 from celeriac._core.model.stores.urls import parse_url
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
@@ -58,7 +58,14 @@ class _Session:
         """By name, each subscription and the monotonic time of its last use."""
         self._skipped_lanes = frozenset[str]()
         self._skipped_up_to: Mapping[str, Priority] = {}
+        self.weights_version = 0
         self._lock = threading.Lock()
+
+    def weigh(self, weights: LaneWeights) -> None:
+        """Give the broker these weights."""
+        with self._lock:
+            self.broker.lanes.weigh_lanes(weights)
+            self.weights_version = weights.version
 
     def skip_only(self, lanes: frozenset[str], up_to: Mapping[str, Priority]) -> None:
         """Make the broker skip these lanes and no others. See `Lanes.skip_lanes` for `up_to`."""
@@ -149,7 +156,7 @@ class StoreServer:
     def handle(self, data: bytes) -> bytes:
         """Carry out an encoded request and return the encoded reply. Never raises an Exception."""
         try:
-            reply = calls.RemoteReply(None, calls.to_raw(self._carry_out(data)))
+            reply = self._carry_out(data)
         except Exception as exc:
             failure: calls.Failure = "unavailable"
             if isinstance(exc, (BrokerRejected, BackendRejected)):
@@ -163,7 +170,7 @@ class StoreServer:
             )
         return msgspec.msgpack.encode(reply)
 
-    def _carry_out(self, data: bytes) -> Any:
+    def _carry_out(self, data: bytes) -> calls.RemoteReply:
         try:
             request = _decode_request(data)
         except (msgspec.DecodeError, UnicodeDecodeError):
@@ -183,8 +190,12 @@ class StoreServer:
         with self._using(request.session) as session:
             if request.skipped_lanes is not None:
                 session.skip_only(request.skipped_lanes, request.skipped_up_to)
+            if request.weights is not None:
+                session.weigh(request.weights)
+
             target = session.targets[calls.METHODS[method].target]
-            return getattr(target, method)(**arguments)
+            result = getattr(target, method)(**arguments)
+            return calls.RemoteReply(None, calls.to_raw(result), weights_version=session.weights_version)
 
     @contextmanager
     def _using(self, wanted: calls.Session) -> Iterator[_Session]:
