@@ -12,6 +12,7 @@ from celeriac import Celeriac, durable, xstarmap
 from celeriac._core.model.calls.hidden import MASK, SECRETS, HiddenArguments, masked_reprs
 from celeriac._core.monitoring.history.runs import TaskRun
 from celeriac._core.monitoring.history.writer import HistoryWriter
+from celeriac._core.wire.protocol2 import decode_request
 from celeriac.console import console_app
 from celeriac.exceptions import CeleriacWarning, NoEffectWarning
 from celeriac.testing import Sandbox
@@ -128,7 +129,7 @@ def test_nothing_that_people_read_shows_a_secret(site):
     failed.append(xstarmap(site.app.signature("login_jobs.sign_up"), [("ann", SECRET)], app=site.app).delay())
     delayed = [send("sign_up", "ann", SECRET, countdown=3600), send("request", OPTIONS, countdown=3600)]
     waiting = site.app._celeriac.producer.broker().admin.peek("celery", 9, "delayed")
-    assert [SECRET.encode() in each.message.headers for each in waiting] == [True, True]
+    assert [SECRET in decode_request(each.message).argsrepr for each in waiting] == [True, True]
     with pytest.warns(CeleriacWarning, match="sent by name"):
         site.app.schedules.add("often", "login_jobs.request", 3600, args=(OPTIONS,))
     for result in failed:
