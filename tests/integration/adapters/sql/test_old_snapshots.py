@@ -9,7 +9,9 @@ from types import SimpleNamespace
 import psycopg
 import pytest
 import sqlalchemy as sa
+from msgspec.structs import replace
 
+from celeriac._core.limits.lanes import SUBLANE_HEADER, lane_weights
 from celeriac._core.model.message import Ack, Bury, ClaimRequest, Message, Record, Requeue, Settlement
 from celeriac.adapters.sql import bounds
 from celeriac.adapters.sql.broker import SqlBroker
@@ -146,6 +148,22 @@ def test_messages_that_wait_in_lanes_from_before_slow_down_no_plain_message(site
     site.other.publish([message("next", lane="held", ordered=True), *[message("waiting", lane="limited")] * 150])
     churn(site, 2)
     churn_lanes(site, 2)
+    assert costly_statements(site) == {}
+
+
+def test_weighted_and_nested_lanes_alternate_with_plain_messages_and_are_read_cheaply(site):
+    churn(site, 2)
+    churn_lanes(site, 2)
+    site.consumer.lanes.weigh_lanes(lane_weights(dict.fromkeys("abc", 2)))
+    headers = {sublane: f'{{"{SUBLANE_HEADER}":{sublane}}}'.encode() for sublane in (1, 2)}
+    nested = [
+        replace(message(f"{lane}{sublane}", lane=lane), headers=headers[sublane])
+        for lane in "abc"
+        for sublane in (1, 1, 2)
+    ]
+    site.other.publish([*nested, *[message("p")] * 6])
+
+    assert " ".join(names(site.consumer.take(["q"], 12, 0))) == "p a1 p a2 p b1 p b2 p c1 p c2"
     assert costly_statements(site) == {}
 
 
