@@ -206,6 +206,22 @@ def test_follow_ups_are_distinguished_from_their_siblings_and_from_the_next_atte
             assert fates(store, requests) == [expected] * len(messages)
 
 
+def test_each_snooze_runs_once_and_the_next_step_once_whichever_run_sends_it(store: StateStore) -> None:
+    def sent_by(parent: Message, copy: CopyId, message: Message) -> DedupRequest:
+        (name,) = follow_copies(parent, copy, dedupe.lineage_of(parent, copy), [message])
+        return request(name, message)
+
+    runs = [(Message("a", "t", "q", b"{}", b"[]"), CopyId("sent"))]
+    for number in (1, 2, 3):
+        snooze = Message("a", "t", "q", b"{}", b"[]", properties=b'{"celeriac_snoozes":%d}' % number)
+        sent, repeated = sent_by(*runs[-1], snooze), sent_by(*runs[-1], snooze)
+        assert fates(store, [sent, repeated]) == ["runs", "discarded"]
+        runs.append((snooze, sent.copy))
+
+    next_step = Message("b", "t", "q", b"{}", b"[]")
+    assert fates(store, [sent_by(*run, next_step) for run in runs]) == ["runs", *["discarded"] * 3]
+
+
 @pytest.mark.parametrize("order", [1, -1])
 def test_only_one_of_two_duplicates_runs_however_often_one_is_moved_unclaimed(store: StateStore, order: int) -> None:
     names = follow_copies(PARENT, CopyId("sent"), "parent", [MESSAGE])

@@ -92,13 +92,18 @@ def attempt_rows(task: TaskDetails, marks: Sequence[Mark]) -> list[TimelineRow]:
         if run.is_replaced:
             replaced_number = attempt.number
 
+        outcome = run.outcome
+        if run.state == SUSPENDED and outcome:  # it has snoozed, which is neither a value nor an error
+            row = replace(row, summary=f"{row.summary}, suspended {outcome}")
+            outcome = None
+
         is_error = run.state not in {SUCCESS, IGNORED}
         rows.append(
             replace(
                 row,
                 ended_at=run.ended_at,
-                value=None if is_error else run.outcome,
-                error=run.outcome if is_error else None,
+                value=None if is_error else outcome,
+                error=outcome if is_error else None,
                 attempts=[attempt.number],
                 marks=marks_by_attempt[attempt.number],
             )

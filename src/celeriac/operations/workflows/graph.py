@@ -304,8 +304,14 @@ def _called_ids(tasks: Mapping[str, _Task], end_id: str) -> set[str]:
             children[task.parent_id].append(task.id)
 
     # A call has a block of derived ids of its own. So has a replacement, which is a part of the canvas.
+    # A task that has snoozed was suspended too, and its later steps are in its own block.
     callers = (task for task in tasks.values() if task.has_suspended and task.replaced_run is None)
-    unvisited = [task_id for caller in callers for task_id in children[caller.id] if is_derived(task_id)]
+    unvisited = [
+        task_id
+        for caller in callers
+        for task_id in children[caller.id]
+        if is_derived(task_id) and not in_same_block(task_id, caller.id)
+    ]
     called_ids = set[str]()
     while unvisited:
         if (task_id := unvisited.pop()) not in called_ids:
