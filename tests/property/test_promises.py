@@ -54,7 +54,7 @@ def test_the_fixed_seeds_draw_every_pair_of_features_and_every_kind_of_refusal()
     refused_pairs = {features_of(job) for job in jobs if job.features and refusal_of(job)}
 
     assert accepted_pairs == set(PAIRS) - set(REFUSALS)
-    assert refused_pairs >= set(REFUSALS)
+    assert refused_pairs >= set(REFUSALS) & set(PAIRS)
     assert {refusal_of(job).moment for job in jobs if refusal_of(job) and not job.features} == {Moment.CALL, Moment.RUN}
 
 

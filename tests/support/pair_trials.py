@@ -65,6 +65,7 @@ class Trial:
         self.receipts: list[int] = []
         """The numbers for which a task that the work has sent has run."""
         self._items: dict[int, Item] = {}
+        self._snoozed: list[Any] = []
         self._in_progress = 0
 
         def task(name: str, function: Callable[..., Any], **options: Any) -> Any:
@@ -86,6 +87,8 @@ class Trial:
         is_durable = Feature.DURABLE in self.features
 
         def body(item):
+            if self._must_snooze(item):
+                return self.subject.snooze()
             if not is_durable:
                 return self._end(self._work(item))
             value = durable.step("work", self._work, item)
@@ -93,6 +96,8 @@ class Trial:
             return self._end(value)
 
         async def coroutine_body(item):
+            if self._must_snooze(item):
+                return self.subject.snooze()
             if not is_durable:
                 return self._end(await self._awaited_work(item))
             value = await durable.astep("work", self._awaited_work, item)
@@ -100,6 +105,13 @@ class Trial:
             return self._end(value)
 
         return coroutine_body if Feature.COROUTINE in self.features else body
+
+    def _must_snooze(self, given: Any) -> bool:
+        """Return whether this is the first run for an item, in which a task with that feature snoozes."""
+        if Feature.SNOOZE not in self.features or given in self._snoozed:
+            return False
+        self._snoozed.append(given)
+        return True
 
     def _work(self, given: Any) -> Any:
         """Do what an item or a batch of items says, and return the value or the list of values."""
@@ -232,6 +244,14 @@ def _value_and_error_of_calls(trial: Trial) -> object:
     failing = trial.send(2, fails=True)
     trial.settle()
     return sorted(trial.worked_on()), succeeding.result, outcome(failing)
+
+
+def _runs_of_a_call(trial: Trial) -> object:
+    result = trial.send(1)
+    trial.settle()
+    states = [run.state for run in trial.sandbox.ran if run.task == "subject"]
+    retries = {sent.fields.retries for sent in trial.sandbox.sent_of("subject")}
+    return states.count("SUSPENDED"), retries, trial.worked_on(), outcome(result)
 
 
 def _kind_of_work(trial: Trial) -> object:
@@ -375,4 +395,5 @@ EFFECTS: Mapping[Feature, Effect] = {
     Feature.TIME_LIMIT: Effect(_long_and_short_call, ([2], ["TimeLimitExceeded", 2])),
     Feature.REPLACE: Effect(_value_of_a_call, ([1], {"number": 1, "key": "key 1", "replaced": True})),
     Feature.ENCRYPTED: Effect(_secret_in_the_store, (False, 1)),
+    Feature.SNOOZE: Effect(_runs_of_a_call, (1, {0}, [1], 1)),
 }

@@ -1,15 +1,16 @@
-"""Sixteen features of a task, how a program declares each, and which pairs of them are refused.
+"""Seventeen features of a task, how a program declares each, and which pairs of them are refused.
 
 A task can have several features at once, and every pair of them either works or raises an error. The reference page
 ``combinations.md`` has the table for users. This module has the same facts for the tests: the one that checks each cell
 of that page, and those that draw tasks at random.
 
-Most features are options of the decorator, which `task_options` returns. The other four are up to the test:
+Most features are options of the decorator, which `task_options` returns. The other five are up to the test:
 
 - `Feature.CALLED`: a durable task passes the task's signature to `durable.call`, with `call_options`.
 - `Feature.COROUTINE`: the body is ``async def``.
 - `Feature.BATCH`: the decorator is ``app.batch_task``, and the body takes a list of items.
 - `Feature.REPLACE`: the body calls `replace` on its task.
+- `Feature.SNOOZE`: the body returns the `snooze` of its task.
 
 Some features need something of the app. `Feature.ENCRYPTED` needs `encryption_settings`, `Feature.ATOMIC` needs a broker
 in PostgreSQL or MySQL, and `Feature.ORDERED` needs a broker that keeps an order.
@@ -45,10 +46,13 @@ class Feature(enum.Enum):
     TIME_LIMIT = "time limit"
     REPLACE = "replace"
     ENCRYPTED = "encrypted"
+    SNOOZE = "snooze"
 
 
-PAIRS: tuple[tuple[Feature, Feature], ...] = tuple(itertools.combinations(Feature, 2))
-"""All 120 pairs, each in the order of `Feature`."""
+ALL_PAIRS: tuple[tuple[Feature, Feature], ...] = tuple(itertools.combinations(Feature, 2))
+"""All 136 pairs, each in the order of `Feature`."""
+PAIRS = tuple(pair for pair in ALL_PAIRS if Feature.SNOOZE not in pair)
+"""The 120 pairs that are drawn at random. The drawn tasks do not snooze."""
 
 
 @dataclass(frozen=True)
@@ -92,6 +96,7 @@ def task_options(features: Iterable[Feature], values: Values) -> dict[str, Any]:
         Feature.EXPIRES: {"expires": values.expires_s},
         Feature.TIME_LIMIT: {"time_limit": values.time_limit_s},
         Feature.REPLACE: {},
+        Feature.SNOOZE: {},
         Feature.ENCRYPTED: {"serializer": "encrypted"},
     }
     return {name: value for feature in features for name, value in by_feature[feature].items()}
@@ -118,7 +123,7 @@ class Moment(enum.Enum):
     CALL = "call"
     """`durable.call` sends nothing and fails the calling task, whose body cannot catch the error."""
     RUN = "run"
-    """The task starts, and `replace` raises the error in its body."""
+    """The task starts, and `replace` or `snooze` raises the error in its body."""
 
 
 @dataclass(frozen=True)
@@ -138,6 +143,7 @@ def _at_definition(text: str, advice: str) -> Refusal:
 
 
 _SHARED_RUN = Refusal(Moment.CALL, TypeError, "is unique or debounced", "call a task without unique_for and debounce")
+_NO_SNOOZE = Refusal(Moment.RUN, ImproperlyConfigured, "an atomic task or a batch task cannot snooze", "use retry()")
 
 REFUSALS: Mapping[tuple[Feature, Feature], Refusal] = {
     (Feature.DURABLE, Feature.DEBOUNCED): _at_definition(
@@ -155,6 +161,11 @@ REFUSALS: Mapping[tuple[Feature, Feature], Refusal] = {
     (Feature.DURABLE, Feature.EARLY_ACK): _at_definition(
         "durable=True cannot go with acks_late=False", "send it with durable.call"
     ),
+    (Feature.DURABLE, Feature.SNOOZE): Refusal(
+        Moment.RUN, ImproperlyConfigured, "a durable task cannot snooze", "use durable.sleep()"
+    ),
+    (Feature.BATCH, Feature.SNOOZE): _NO_SNOOZE,
+    (Feature.ATOMIC, Feature.SNOOZE): _NO_SNOOZE,
     (Feature.CALLED, Feature.UNIQUE): _SHARED_RUN,
     (Feature.CALLED, Feature.DEBOUNCED): _SHARED_RUN,
     (Feature.CALLED, Feature.REPLACE): Refusal(

@@ -35,8 +35,11 @@ def describe_holding_limits(app: AppLike, message: Message, limits: TaskLimits, 
             buckets = table.observe_buckets([(limit, key.digest) for limit, key in shared])
             shared = [(bucket.limit, key) for bucket, (_, key) in zip(buckets, shared, strict=True)]
             now = app._celeriac.times.wall()
+            urgency = app._celeriac.producer.unopened_broker().urgency_of(message.priority)
             used_up = [
-                _describe(message.task, bucket.limit, key) + _describe_cause(bucket, now)
+                _describe(message.task, bucket.limit, key)
+                + _describe_cause(bucket, now)
+                + _describe_urgent(bucket, urgency, now)
                 for bucket, (_, key) in zip(buckets, shared, strict=True)
                 if is_used_up(bucket.limit, bucket.record, now)
             ]
@@ -72,6 +75,12 @@ def _describe_cause(bucket: StoredBucket, now: float) -> str:
         cause = "a cooldown has emptied its burst" if record.cooldown_until > now else "its burst is spent"
         return f", which allows no start for {duration_in_words(next_at - now)} because {cause}"
     return ""
+
+
+def _describe_urgent(bucket: StoredBucket, urgency: int, now: float) -> str:
+    """Return a clause if a worker or a step is queued up at a bucket for work of a higher priority."""
+    is_behind = any(waiter.urgency > urgency and waiter.until > now for waiter in bucket.record.waiters)
+    return ", where work of a higher priority is next" if is_behind else ""
 
 
 def _describe(task: str, limit: SharedLimit, key: Key) -> str:

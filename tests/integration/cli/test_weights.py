@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from celeriac import Celeriac, Limit
+from celeriac import Celeriac, Limit, durable
 from celeriac.cli import main
 from celeriac.testing import Sandbox
 
@@ -107,3 +107,31 @@ def test_why_names_a_spent_burst_and_an_urgent_call_at_the_same_limit(app):
         sandbox.advance(1)
         assert "a call of look_up with a higher priority waits for the limit 'daily' too" in why(app, late)
         assert "priority" not in why(app, urgent)
+
+
+def test_why_names_an_urgent_step_at_the_same_limit(app):
+    @app.task(durable=True, shared=False)
+    def sync():
+        for page in range(3):
+            durable.step(durable.Step(f"page {page}", limits=[DAILY]), int)
+
+    with Sandbox(app) as sandbox:
+        sync.apply_async(priority="high")
+        sandbox.advance(1)
+        late = app.tasks["look_up"].delay("acme")
+        sandbox.advance(1)
+        assert "its burst is spent, where work of a higher priority is next" in why(app, late)
+
+
+def test_why_names_a_permit_that_a_durable_task_keeps_while_its_step_waits(app):
+    @app.task(durable=True, limits=[Limit("lock", max_concurrency=1, by="account")], shared=False)
+    def sync(account):
+        for page in range(3):
+            durable.step(durable.Step(f"page {page}", limits=[DAILY]), int)
+
+    with Sandbox(app) as sandbox:
+        sync.delay("a")
+        sandbox.advance(1)
+        second = sync.delay("a")
+        sandbox.advance(600)
+        assert "(1 at a time), of which a durable task keeps a permit until it ends" in why(app, second)

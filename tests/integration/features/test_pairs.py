@@ -23,7 +23,7 @@ from support.pair_trials import (
     share_of_a_paying_key,
     upload_behind_a_flood,
 )
-from support.pairs import CONDITIONS, PAIRS, REFUSALS, Feature, Moment, Refusal, Values, task_options
+from support.pairs import ALL_PAIRS, CONDITIONS, REFUSALS, Feature, Moment, Refusal, Values, task_options
 from support.paths import ROOT
 
 pytestmark = pytest.mark.slow
@@ -64,7 +64,7 @@ def _id_of(pair: Pair) -> str:
 
 
 CELLS = _read_cells()
-REFUSED = [pair for pair in PAIRS if CELLS[pair] == "no"]
+REFUSED = [pair for pair in ALL_PAIRS if CELLS[pair] == "no"]
 WORKING = [pair for pair, cell in CELLS.items() if cell != "no"]
 """Each pair is here twice, once for the effect of each of its features."""
 
@@ -95,9 +95,9 @@ def _assert_is_error_of(refusal: Refusal, error: object) -> None:
 
 
 def test_the_table_has_every_pair_and_says_the_same_in_both_halves():
-    assert len(PAIRS) == 120
+    assert len(ALL_PAIRS) == 136
     assert set(CELLS.values()) == {"yes", "if", "no"}
-    assert [CELLS[second, first] for first, second in PAIRS] == [CELLS[pair] for pair in PAIRS]
+    assert [CELLS[second, first] for first, second in ALL_PAIRS] == [CELLS[pair] for pair in ALL_PAIRS]
 
     numbers = [row[0].partition(".")[0] for row in _rows_under("All pairs")]
     assert f"\n| | {' | '.join(numbers)} |\n" in PAGE
@@ -111,13 +111,13 @@ def test_the_page_gives_the_moment_and_the_error_of_each_refused_pair():
 
 def test_the_page_states_the_condition_of_each_pair_that_has_one():
     stated = {_pair_in(row[0]) for row in _rows_under("Pairs with a condition")}
-    assert stated == {pair for pair in PAIRS if CELLS[pair] == "if"}
+    assert stated == {pair for pair in ALL_PAIRS if CELLS[pair] == "if"}
     assert stated >= set(CONDITIONS)
 
 
 def test_celerys_own_options_are_not_refused_among_themselves():
     celerys = {Feature.RATE_LIMIT, Feature.EARLY_ACK, Feature.EXPIRES, Feature.TIME_LIMIT, Feature.REPLACE}
-    assert {CELLS[pair] for pair in PAIRS if celerys.issuperset(pair)} == {"yes"}
+    assert {CELLS[pair] for pair in ALL_PAIRS if celerys.issuperset(pair)} == {"yes"}
 
 
 # ---------------------------------------------------------------- pairs that work
@@ -205,7 +205,7 @@ def test_a_pair_is_refused_in_the_run(trial_with: OpenTrial, pair: Pair):
         trial.settle()
 
         _assert_is_error_of(REFUSALS[pair], result.result)
-        assert trial.worked_on() == [1]
+        assert trial.worked_on() == ([] if Feature.SNOOZE in pair else [1])  # it snoozes before its work
         trial.sandbox.assert_not_sent(trial.successor)
 
 

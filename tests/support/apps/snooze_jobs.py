@@ -11,6 +11,7 @@ app.conf.update(
     encryption_keys=["cGFpcnMtb2YtZmVhdHVyZXMtdGVzdC1rZXktMDAwMDA="],
     task_blob_store=str(Path(__file__).with_name("blobs")),
     task_blob_bytes_min=10_000,
+    task_queue_max_priority=5,
     worker_task_history=True,
 )
 

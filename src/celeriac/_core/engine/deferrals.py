@@ -86,7 +86,7 @@ def admit_or_defer(
         return True
 
     # The messages ahead of this one may be away for minutes. It then takes the first token that they would miss.
-    if _certain_rates(limiter):
+    if _certain_rates(limiter, now_s):
         position = min(position, held_count + limiter.returns.count_in_time(line_s, pace_s, now_s))
     wait_s = max(closed_s + position * pace_s, line_s)
     delay_s = _deferral_s(state, limiter, wait_s, position)
@@ -118,12 +118,15 @@ def _delay_before_expiry_s(job: InFlightJob, now: Now) -> float:
     return 2.0 ** floor(log2(half_s))  # a single delay queue on RabbitMQ
 
 
-def _certain_rates(limiter: Limiter) -> list[Bucket]:
+def _certain_rates(limiter: Limiter, now_s: float) -> list[Bucket]:
     """Return the buckets whose rate is known to allow no earlier start unless an operator changes it."""
     return [
         bucket
         for bucket in limiter.buckets
-        if bucket.is_known and bucket.limit.interval_s and bucket.limit.cost is None
+        if bucket.is_known
+        and bucket.limit.interval_s
+        and bucket.limit.cost is None
+        and not bucket.has_saved_tokens(now_s)
     ]
 
 
@@ -131,7 +134,7 @@ def _certain_closed_s(limiter: Limiter, now_s: float) -> float:
     """Return for how long no node can start a job of a limiter. That is infinite during a pause."""
     if limiter.limits.is_paused:
         return inf
-    return max([0.0, *(bucket.due_at - now_s for bucket in _certain_rates(limiter))])
+    return max([0.0, *(bucket.due_at - now_s for bucket in _certain_rates(limiter, now_s))])
 
 
 def _certain_delay_s(limiter: Limiter, position: int, held_count: int, now_s: float) -> float:
@@ -141,7 +144,7 @@ def _certain_delay_s(limiter: Limiter, position: int, held_count: int, now_s: fl
     relied on, because some may be revoked. The message is back `_RECHECK_S` earlier, and `_deferral_s` then takes over.
     """
     closed_s = _certain_closed_s(limiter, now_s)
-    interval_s = max((bucket.interval_s for bucket in _certain_rates(limiter)), default=0.0)
+    interval_s = max((bucket.interval_s for bucket in _certain_rates(limiter, now_s)), default=0.0)
 
     # The first held job may have its permit already, and `closed_s` then includes its token.
     unpermitted_count = max(0, held_count - 1)
