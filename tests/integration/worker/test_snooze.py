@@ -94,7 +94,7 @@ def test_a_script_a_coroutine_and_tasks_spend_one_burst_at_once(cluster):
 
     for _ in range(40):
         jobs.look_up.delay()
-    eventually(lambda: len(site.lines("requests")) >= 27, 4 * SCALE)  # less than the delay of a call that is sent back
+    eventually(lambda: len(site.lines("requests")) >= 27, WAIT_S)
     with pytest.raises(TimeoutError):
         jobs.daily.acquire(timeout=0.3)
     assert len(site.lines("requests")) == 27

@@ -10,6 +10,9 @@ from contextvars import Context, copy_context
 import pytest
 
 from celeriac import Celeriac, Limit, durable
+from celeriac._core.engine.limiter import Bucket
+from celeriac._core.limits.definitions import NO_KEY
+from celeriac._core.model.calls.policy import SharedLimit
 from celeriac.exceptions import InvalidArgument, SoftTimeLimitExceeded
 from celeriac.testing import Sandbox
 
@@ -91,6 +94,13 @@ def test_unused_tokens_are_saved_up_to_the_burst(sandbox, idle_hours, saved):
     sandbox.advance(idle_hours * HOUR_S)
     assert due_now(DAILY, tenant="acme") == saved
     assert due_now(DAILY, tenant="globex") == 5
+
+
+def test_a_node_expects_no_pause_between_starts_while_a_burst_has_tokens():
+    bucket = Bucket(SharedLimit("daily", interval_s=HOUR_S, burst=5), NO_KEY)
+    bucket.due_at = 0.0
+    # Otherwise it would hold one call, and on a broker without lanes send the others away with a delay.
+    assert [bucket.pace_s(now_s) for now_s in (-1, 1, HOUR_S)] == [HOUR_S, HOUR_S, 0]
 
 
 def test_tasks_and_acquire_share_one_allowance(app, sandbox):
