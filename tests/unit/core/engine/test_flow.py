@@ -12,6 +12,8 @@ from celeriac._core.engine.events import (
     JobFinished,
     JobsReturned,
     JobsSucceeded,
+    JobStarted,
+    JobWaiting,
     LeaseLost,
     Now,
     PrefetchChanged,
@@ -160,6 +162,24 @@ def test_large_arguments_keep_the_depth_small_although_commits_are_slow(driver, 
     node = driver()
     node.up()
     assert depth_after_slow_commits(node, 0.0001, body_bytes=400_000, is_batched=is_batched) == 4
+
+
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_started_jobs_end_alike_together_and_one_by_one(driver, is_waiting):
+    def finish(*, is_batched):
+        node = driver(slots=4)
+        node.up(slots=4)
+        jobs = node.deliver(*["late"] * 4)
+        node.handle_events(*(JobStarted(1, job.seq, node.t) for job in jobs[:3]))
+        if is_waiting:
+            node.handle_events(JobWaiting(1, jobs[0].seq))
+
+        finished = [JobFinished(1, job.seq, "SUCCESS", Ack(), 0.05) for job in (jobs[0], jobs[1], jobs[3])]
+        effects = node.handle_events(*([JobsSucceeded(1, finished)] if is_batched else finished))
+        child = node.state.children[1]
+        return effects, list(child.in_flight), child.seen, child.waits
+
+    assert finish(is_batched=True) == finish(is_batched=False)
 
 
 def test_the_time_beyond_a_slow_commit_counts_as_the_time_of_the_jobs(driver):
