@@ -30,7 +30,8 @@ PostgreSQL
 ----------
 
 A transaction consists of several short statements, and each would wait for a round trip to the server. On PostgreSQL
-they share one (`statements.py`, `pipeline.py`).
+they share one (`statements.py`, `pipeline.py`). An event loop can make the round trip of a send without blocking
+(`pending_publish.py`), on a connection that the pool keeps ready for sends (`pool.py`).
 
 MySQL
 -----

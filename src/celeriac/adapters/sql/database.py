@@ -75,7 +75,7 @@ _Mode = Literal["read", "execute", "write"]
 
 
 class OpenCall(NamedTuple):
-    """The first attempt of a call, which an event loop has begun with `Database.begin`."""
+    """The first attempt of a call, as `Database.begin` has prepared it."""
 
     pool: SqlPool
     generation: int
@@ -296,13 +296,13 @@ class Database:
         return self._run(body, args, "write", timeout or self._growing_timeout)
 
     def begin(self, body: Callable[..., object], *args: Any) -> OpenCall | None:
-        """Prepare `execute` for an event loop, on the kept connection. Return None if a step may block or raise.
+        """Prepare `execute` on the kept connection, and send nothing yet. Return None if a step may block or raise.
 
-        The body must suit `SqlAttempt.queue`. The caller advances the round trip, and then either passes the connection
-        to `SqlPool.keep`, or the call to `finish`.
+        The body must suit `SqlAttempt.queue`. The caller passes the call to `finish`. An event loop first advances the
+        round trip, and if that ends, passes the connection to `SqlPool.keep` instead.
         """
         pool = self._pool
-        if pool is None or "join_caller" in self._options or pool.has_timed_out():
+        if pool is None or not self.has_pipelines or "join_caller" in self._options or pool.has_timed_out():
             return None
         generation = pool.generation
         conn = pool.take_kept()

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections import namedtuple
 from collections.abc import Generator, Mapping, Sequence
 from functools import lru_cache
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import psycopg
@@ -36,7 +37,10 @@ _WRITE_WAIT_S = 0.01
 """While its own output is full, the server reads nothing. Each attempt to write also reads that output."""
 _NEVER_PREPARED = ("BEGIN", "COMMIT", "ROLLBACK")
 """These must work even if the prepared statements are gone."""
+_BINARY = PyFormat.BINARY
+_AUTO = PyFormat.AUTO
 _SUCCEEDED = (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK)
+_keeps_locks = attrgetter("keeps_locks")
 
 
 class _Compiled(NamedTuple):
@@ -67,15 +71,19 @@ class QueuedStatement:
     __slots__ = ("_pipeline", "data", "formats", "is_optional", "keeps_locks", "result", "text", "types")
 
     def __init__(self, pipeline: Pipeline, text: str, values: Sequence[Any]) -> None:
-        adapter = pipeline.adapter
         self._pipeline = pipeline
         self.text = text
-        # psycopg would write a list as text, which costs more than running the statement. In binary, a list has the
-        # type of its items, so its parameter needs a cast. One without an item stays text, which has no type.
-        formats = [PyFormat.BINARY if type(value) is list else PyFormat.AUTO for value in values]
-        self.data = adapter.dump_sequence(values, formats)
-        self.types = adapter.types
-        self.formats = adapter.formats
+        self.data: Sequence[Any] = ()
+        self.types: tuple[int, ...] | None = ()
+        self.formats: Sequence[int] | None = ()
+        if values:
+            # psycopg would write a list as text, which costs more than running the statement. In binary, a list has the
+            # type of its items, so its parameter needs a cast. One without an item stays text, which has no type.
+            adapter = pipeline.adapter
+            self.data = adapter.dump_sequence(values, [_BINARY if type(each) is list else _AUTO for each in values])
+            self.types = adapter.types
+            self.formats = adapter.formats
+
         self.is_optional = False
         """Whether the server may refuse it without an error for the caller."""
         self.keeps_locks = False
@@ -171,7 +179,7 @@ class Pipeline:
         """Queue a statement. It is compiled once for each object, and must not have expanding parameters."""
         text, defaults = _compile(statement, self._dialect, self._schema)
         try:
-            request = QueuedStatement(self, text, [values.get(name, default) for name, default in defaults.items()])
+            request = QueuedStatement(self, text, list(map(values.get, defaults, defaults.values())))
         except psycopg.Error as exc:
             raise _wrapped(exc) from exc
         self.queue.insert(0 if is_first else len(self.queue), request)
@@ -270,6 +278,8 @@ def _with_syncs(requests: Sequence[QueuedStatement]) -> list[QueuedStatement | N
     a client that is lost halfway through sending the queue would keep its locks. Outside a transaction no further Sync
     is added, because a pooler may hand the session to another client after each one.
     """
+    if not any(map(_keeps_locks, requests)):
+        return [*requests, None]
     size_bytes = sum(len(value) for request in requests for value in request.data if value is not None)
     if size_bytes <= _PACKET_BYTES:
         return [*requests, None]

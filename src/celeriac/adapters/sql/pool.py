@@ -1,8 +1,9 @@
 """The connections of a process to one SQL database. Its brokers, result backends and state stores share them.
 
-An event loop cannot take a connection from SQLAlchemy, which may connect or wait for a free one. So once a loop has
-asked for one, a call leaves its connection to the loops instead of returning it. That *kept connection* is no further
-one: the next call that needs a connection returns it first.
+An event loop cannot take a connection from SQLAlchemy, which may connect or wait for a free one. For a blocking send,
+taking and returning one is a sixth of the client's work. So once a send has asked for it, a call leaves its connection
+to the next send instead of returning it. That *kept connection* is no further one: any other call that needs a
+connection returns it first. A sender makes such a call every few seconds, so ``pool_recycle`` still applies.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from operator import attrgetter
 from weakref import WeakSet, WeakValueDictionary
 
 import sqlalchemy as sa
@@ -21,6 +23,7 @@ from celeriac.adapters.sql.deadlines import Watchdog, WatchedCall, current_call
 from celeriac.adapters.sql.dialects import STALL_S
 
 _KEPT = "kept"
+_use_listeners = attrgetter("checkout", "checkin", "reset")
 _WORKER_CONNECTIONS = 2
 """One for the node's loop, and one for its other threads. The listener has a third."""
 
@@ -43,7 +46,7 @@ class SqlPool:
         self._timed_out_at = -math.inf
         self._kept: dict[str, sa.Connection] = {}
         """Empty, or the kept connection under the key `_KEPT`. It changes only by single, atomic operations."""
-        self._serves_loops = False
+        self._is_kept_wanted = False
         self._inherited: list[object] = []
         _pools.add(self)
 
@@ -54,7 +57,7 @@ class SqlPool:
         self._next_in_line = threading.Lock()
         self._inherited += (self.engine.pool, self._kept)
         self._kept = {}
-        self._serves_loops = False
+        self._is_kept_wanted = False
         self.engine.dispose(close=False)
 
     def connect(self, timeout_s: float) -> sa.Connection:
@@ -79,16 +82,16 @@ class SqlPool:
         """Give back a connection that was taken in this generation."""
         if self._kept:
             self._return_kept()
-        if not (self._serves_loops and self.keep(conn, generation)):
+        if not (self._is_kept_wanted and self.keep(conn, generation)):
             conn.close()
 
     def take_kept(self) -> sa.Connection | None:
         """Take the kept connection, if there is one, without blocking."""
-        self._serves_loops = True
-        return self._kept.pop(_KEPT, None)
+        self._is_kept_wanted = True
+        return None if self._is_use_observed() else self._kept.pop(_KEPT, None)
 
     def put_back(self, conn: sa.Connection) -> None:
-        """Undo `take_kept` for a caller that has not used the connection, and is about to `connect` on a thread."""
+        """Undo `take_kept` for a caller that has not used the connection, and will `connect` instead."""
         if self._kept.setdefault(_KEPT, conn) is not conn:  # another thread has just released one
             conn.invalidate()
             conn.close()
@@ -107,10 +110,16 @@ class SqlPool:
         pool = self.engine.pool
         if not isinstance(pool, sa.pool.QueuePool) or not self.users or self._slots is not None:
             return False
-        # A loop never gets the last connection, or a blocking call on that loop would wait for the loop.
+        if self._is_use_observed():
+            return False
+        # The last connection is never kept, or a blocking call on a loop would wait for a send of that loop.
         has_another = _has_more_than(pool, reserved=0)
         is_surplus = 0 < pool.size() <= pool.checkedin()
         return has_another and not is_surplus
+
+    def _is_use_observed(self) -> bool:
+        """Return whether the user handles the pool's events, which a kept connection would skip."""
+        return any(_use_listeners(self.engine.pool.dispatch))
 
     def _return_kept(self) -> None:
         conn = self._kept.pop(_KEPT, None)

@@ -17,6 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import ContextVar
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import sqlalchemy as sa
@@ -71,6 +72,7 @@ compilation is turned off too: these settings make a plan that cannot avoid a sc
 SKIP_DISK_WAIT = sa.literal_column("set_config('synchronous_commit', 'off', true)", sa.Text).label("synchronous_commit")
 """A column that lets PostgreSQL commit without waiting for the disk, for a change that a crash of the server may undo."""
 _STATEMENT_EVENTS = ("before_execute", "after_execute", "before_cursor_execute", "after_cursor_execute")
+_statement_listeners = attrgetter(*(f"{name}.listeners" for name in _STATEMENT_EVENTS))
 
 
 class StatementReply(Protocol):
@@ -226,7 +228,7 @@ def _attempt_on(conn: sa.Connection) -> SqlAttempt | None:
 def _is_observed(engine: sa.Engine) -> bool:
     """Return whether the user logs or handles the statements of this engine, which would miss those of a pipeline."""
     dispatch = engine.dispatch
-    return bool(engine.echo) or any(getattr(dispatch, name).listeners for name in _STATEMENT_EVENTS)
+    return bool(engine.echo) or any(_statement_listeners(dispatch))
 
 
 def use_pipelines(engine: sa.Engine, may_prepare: Callable[[Any], bool]) -> None:
@@ -320,6 +322,7 @@ class BulkInsert:
     Args:
         columns: The names of the values in each row.
         finish: On PostgreSQL, adds clauses to the statement.
+        alike: Columns that often have one value in all rows. If all of them do, each is sent once, and not as an array.
     """
 
     def __init__(
@@ -328,17 +331,20 @@ class BulkInsert:
         table: sa.Table,
         columns: Sequence[str],
         finish: Callable[[postgresql.Insert], postgresql.Insert] = lambda statement: statement,
+        *,
+        alike: Sequence[str] = (),
     ) -> None:
         self._columns = columns
+        self._alike = alike
         self._one: sa.Insert = table.insert().inline()
         self._many: sa.Insert | None = None
+        self._many_alike: sa.Insert | None = None
         if family == POSTGRESQL:
-            arrays = [array_parameter(table.c[name], f"{name}_") for name in columns]
-            source = sa.func.unnest(*arrays).table_valued(*columns).render_derived()
-            row = sa.select(*(_column_parameter(table.c[name]) for name in columns))
             insert = postgresql.insert(table).inline()
-            self._one = finish(insert.from_select(columns, row))
-            self._many = finish(insert.from_select(columns, sa.select(source)))
+            self._one = finish(insert.from_select(columns, _given_rows(table, columns, single=columns)))
+            self._many = finish(insert.from_select(columns, _given_rows(table, columns, single=())))
+            if alike:
+                self._many_alike = finish(insert.from_select(columns, _given_rows(table, columns, single=alike)))
 
     def __call__(self, conn: sa.Connection, rows: Sequence[Mapping[str, Any]], **parameters: Any) -> None:
         """Insert the rows. `parameters` are for the added clauses."""
@@ -347,13 +353,33 @@ class BulkInsert:
         elif len(rows) == 1:  # arrays would cost more than the row
             submit(conn, self._one, {f"{name}_": rows[0][name] for name in self._columns} | parameters)
         else:
-            submit(conn, self._many, {f"{name}_": _array_of(name, rows) for name in self._columns} | parameters)
+            statement, values = self._of_many(rows)
+            submit(conn, statement, values | parameters)
+
+    def _of_many(self, rows: Sequence[Mapping[str, Any]]) -> tuple[sa.Insert | None, dict[str, Any]]:
+        """Return PostgreSQL's statement for several rows, and its values."""
+        arrays = {name: [row[name] for row in rows] for name in self._columns}
+        # ``unnest`` fills a missing array with NULLs.
+        values = {f"{name}_": None if _has_only(None, array) else array for name, array in arrays.items()}
+
+        are_alike = self._alike and rows and all(_has_only(rows[0][name], arrays[name]) for name in self._alike)
+        if are_alike:
+            return self._many_alike, values | {f"{name}_": rows[0][name] for name in self._alike}
+        return self._many, values
 
 
-def _array_of(name: str, rows: Sequence[Mapping[str, Any]]) -> list[Any] | None:
-    """Return the values of a column, or None if all are NULL: ``unnest`` fills a missing array with NULLs."""
-    values = [row[name] for row in rows]
-    return None if values.count(None) == len(values) else values
+def _has_only(value: Any, array: list[Any]) -> bool:
+    return array.count(value) == len(array)
+
+
+def _given_rows(table: sa.Table, columns: Sequence[str], single: Sequence[str]) -> sa.Select[Any]:
+    """Return the rows that parameters give: one value for each column in `single`, and an array for each other."""
+    selected: dict[str, Any] = {name: _column_parameter(table.c[name]) for name in single}
+    if listed := [name for name in columns if name not in single]:
+        arrays = [array_parameter(table.c[name], f"{name}_") for name in listed]
+        source = sa.func.unnest(*arrays).table_valued(*listed).render_derived()
+        selected |= {name: source.c[name] for name in listed}
+    return sa.select(*(selected[name] for name in columns))
 
 
 def _column_parameter(column: sa.Column[Any]) -> sa.BindParameter[Any]:
