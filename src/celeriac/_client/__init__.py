@@ -6,8 +6,8 @@ that publish messages, and the reader of results. It lies below `app/`, so it kn
 protocols in `protocols.py`.
 
 Read `calls.py` first, which prepares and encodes a call, and then `producer.py`, which publishes it. Coroutines publish
-through `async_producer.py`. `results.py` waits for results, and `listener.py` has the thread that waits on behalf of
-coroutines and callbacks.
+through `async_producer.py`, on their own loop where the broker allows it (`loop_publisher.py`). `results.py` waits for
+results, and `listener.py` has the thread that waits on behalf of coroutines and callbacks.
 
 Terms
 -----

@@ -4,12 +4,12 @@ A broker's `publish` blocks, so ``await task.adelay()`` cannot call it on the lo
 `MessageProducer.asend_batch` then passes its messages to the `AsyncProducer`. The messages of one such call are a
 *send*.
 
-Each event loop has a buffer that collects the sends of one iteration of the loop. If they are few, and no earlier send
-of the process is unfinished, the loop publishes them itself, as far as it can without blocking
-(`celeriac._client.loop_publisher`). Otherwise it submits them to a thread. The thread publishes the sends that have
-arrived from all loops in one request, and then schedules one callback on each loop, which resumes the waiting
-coroutines. Concurrent senders therefore share a round trip or a transaction. Each still gets only the errors of its own
-messages, and is retried by its own policy.
+Each event loop has a buffer that collects the sends of one iteration of the loop, and those that are made while the
+loop waits for the reply to earlier ones. If they are few, and the process has no other unfinished send, the loop
+publishes them itself, as far as it can without blocking (`celeriac._client.loop_publisher`). Otherwise it submits them
+to a thread. The thread publishes the sends that have arrived from all loops in one request, and then schedules one
+callback on each loop, which resumes the waiting coroutines. Concurrent senders therefore share a round trip or a
+transaction. Each still gets only the errors of its own messages, and is retried by its own policy.
 
 The number and the size of a loop's unfinished sends are bounded. Further senders wait until there is room.
 """
@@ -75,7 +75,9 @@ class _PendingSend:
     ) -> None:
         self.messages = messages
         """The messages that are not confirmed yet."""
-        self.size_bytes = sum(len(message.body) for message in messages)
+        self.size_bytes = 0
+        for message in messages:
+            self.size_bytes += len(message.body)
         self.progress: SendProgress | None = None
         """Set by the first failed attempt."""
         self.publish: PendingPublish | None = None
@@ -118,7 +120,9 @@ class _PendingSend:
 
 
 class _LoopBuffer:
-    """The pending sends of one event loop. Used only on that loop's thread, and does not keep the loop alive.
+    """The pending sends of one event loop. It does not keep the loop alive.
+
+    Only that loop's thread uses it, except that any thread may call `submit_buffered`.
 
     Args:
         submit: Passes sends to the thread.
@@ -133,8 +137,13 @@ class _LoopBuffer:
     ) -> None:
         self._submit = submit
         self._publish = publish
-        self._buffered: list[_PendingSend] = []
-        """The sends made in the current iteration of the loop."""
+        self._buffered: deque[_PendingSend] = deque()
+        """The sends for the next request."""
+        self._has_first_sender = False
+        """Whether a sender has taken on the next request."""
+        self._is_publishing = False
+        self._after_publishing: asyncio.Future[None] | None = None
+        """That sender waits for this while the loop `_is_publishing`."""
         self._pending_count = 0
         self._bytes = 0
         self._queue: deque[asyncio.Future[None]] = deque()
@@ -149,7 +158,7 @@ class _LoopBuffer:
         pending = _PendingSend(messages, retries, future, self)
         self._bytes += pending.size_bytes
         self._buffered.append(pending)
-        if len(self._buffered) == 1:
+        if not self._has_first_sender:
             try:
                 await self._publish_buffered(loop)
             except BaseException:
@@ -158,27 +167,57 @@ class _LoopBuffer:
         await future
 
     async def _publish_buffered(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Publish the sends of this iteration, in the coroutine of the first."""
+        """Make the next request, in the coroutine of its first sender."""
         try:
-            await asyncio.sleep(0)  # the callbacks that are ready run first, so their sends join this batch
+            self._has_first_sender = True
+            await asyncio.sleep(0)  # the callbacks that are ready run first, so their sends join this request
+            if self._is_publishing:  # which soon ends, because a late reply is left to the thread
+                self._after_publishing = loop.create_future()
+                await self._after_publishing
         except BaseException:
             if not loop.is_closed():
-                loop.call_soon(lambda: self._submit(self._take_buffered()))
+                loop.call_soon(self.submit_buffered)
             raise
+        finally:
+            self._has_first_sender = False
+            self._after_publishing = None
 
         sends = self._take_buffered()
+        if not sends:  # they were submitted meanwhile
+            return
         publishing = self._publish(sends)
         if publishing is None:
             self._submit(sends)
-        elif await publishing:
-            self.answer(sends)
+            return
+
+        try:
+            self._is_publishing = True
+            if await publishing:
+                self.answer(sends)
+        finally:
+            self._end_publishing(loop)
+
+    def _end_publishing(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._is_publishing = False
+        waiting = self._after_publishing
+        if waiting is not None and not waiting.done() and not loop.is_closed():
+            waiting.set_result(None)
+
+    def submit_buffered(self) -> None:
+        """Pass the sends that wait for the next request to the thread."""
+        if sends := self._take_buffered():
+            self._submit(sends)
 
     def _take_buffered(self) -> list[_PendingSend]:
-        sends = self._buffered
-        self._buffered = []
+        sends: list[_PendingSend] = []
         now = time.monotonic()
-        for pending in sends:
+        while self._buffered:
+            try:
+                pending = self._buffered.popleft()
+            except IndexError:  # another thread has taken it
+                break
             pending.began_at = now
+            sends.append(pending)
         return sends
 
     async def _wait_for_capacity(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -266,7 +305,8 @@ class AsyncProducer:
         buffer = self._buffers.get(loop)
         if buffer is None:
             buffer = _LoopBuffer(self._submit, partial(self._publish_on_loop, ReplyWait(loop)))
-            self._buffers[loop] = buffer
+            with self._lock:
+                self._buffers[loop] = buffer
         await buffer.send(loop, messages, retries)
 
     def _publish_on_loop(self, wait: ReplyWait, sends: list[_PendingSend]) -> Awaitable[bool] | None:
@@ -305,6 +345,11 @@ class AsyncProducer:
     def close(self) -> None:
         """Wait a bounded time for pending publishes. The producer remains usable afterwards."""
         self._loop_publisher.hand_over()
+        with self._lock:
+            buffers = list(self._buffers.values())
+        for buffer in buffers:
+            buffer.submit_buffered()
+
         with self._lock:
             thread = self._thread
             if thread is not None:

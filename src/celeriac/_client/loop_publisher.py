@@ -3,7 +3,7 @@
 `AsyncProducer` first offers its messages to the `LoopPublisher`. That takes a `PendingPublish` from the broker, and
 advances it whenever its socket is readable. As soon as a step might block, the publish is *left to the thread* of the
 `AsyncProducer`, which finishes it. That thread also gets a publish whose reply is late or whose sender is cancelled,
-and one that other sends are waiting behind. So all timeouts and errors are those of `Broker.publish`, and nothing
+and one that the sends of another loop are waiting behind. So all timeouts and errors are those of `Broker.publish`, and nothing
 depends on a loop that has stopped.
 
 The sender's coroutine does the work, and not a callback. A loop would only log an exception that interrupts a callback,
@@ -17,6 +17,7 @@ import threading
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from contextvars import Context
 
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports.publishing import PendingPublish, PublishState
@@ -54,7 +55,8 @@ class ReplyWait:
         if relay is None:
             try:
                 relay = ReadableRelay()
-                loop.add_reader(relay.fileno(), self._on_readable, relay)
+                # The callback stays, and would keep the values in this sender's context alive.
+                Context().run(loop.add_reader, relay.fileno(), self._on_readable, relay)
             except (OSError, NotImplementedError):
                 return None
             self._relay = weakref.ref(relay)

@@ -22,6 +22,7 @@ from celeriac._core.system.sockets import has_relays
 from celeriac_conformance.proxy import FaultyProxy
 from support.servers.sql import PostgresServer, sql
 from support.waiting import WAIT_S, eventually
+from support.workers import Site
 
 pytestmark = [pytest.mark.slow, pytest.mark.never_rerun, pytest.mark.skipif(not has_relays(), reason="needs epoll")]
 
@@ -141,10 +142,36 @@ def test_sends_need_no_thread_and_no_further_connection(sender, kind):
     eventually(lambda: not sender.proxy.pairs)
 
 
+@pytest.mark.proof_variants("postgres")
 @pytest.mark.parametrize("count", [20, 1000])
 def test_concurrent_sends_keep_their_order(sender, count):
     sender.run(send_together(sender, names(count)))
     assert sender.stored() == names(count)
+
+
+@pytest.mark.proof_variants("postgres")
+def test_sends_that_overlap_wait_for_the_reply_and_need_no_thread(sender):
+    async def overlap():
+        answers = sender.loop.answers
+        await asyncio.gather(*[await sender.written(name) for name in "abc"])
+        assert sender.stored() == ["a", "b", "c"]
+        return sender.loop.answers == answers
+
+    sender.proxy.delay(0.01)
+    eventually(lambda: sender.run(overlap()))
+
+
+@pytest.mark.proof_variants("postgres")
+def test_closing_the_app_sends_what_waits_behind_a_request(sender):
+    async def main():
+        sending = [await sender.written(name) for name in "abc"]
+        sender.app.close()
+        assert sender.stored() == ["a", "b", "c"]
+        await asyncio.gather(*sending)
+
+    sender.proxy.delay(0.01)
+    sender.run(main())
+    assert sender.stored() == []
 
 
 def test_a_send_does_not_overtake_a_cancelled_one(sender):
@@ -162,6 +189,7 @@ def test_a_send_does_not_overtake_a_cancelled_one(sender):
     assert len(stored) > 10
 
 
+@pytest.mark.proof_variants("postgres")
 @pytest.mark.parametrize("iterations", [1, 2])
 def test_cancelling_the_first_sender_does_not_affect_those_that_share_its_request(sender, iterations):
     async def main():
@@ -203,6 +231,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.proof_variants("refused|postgres-(lost request|closed)")
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_ends_as_it_does_for_a_blocking_send(stack, url, fault):
     timeout_s = 1.5 if fault in {"silence", "refused"} else WAIT_S
@@ -308,6 +337,7 @@ def test_nothing_depends_on_a_loop_that_was_closed_during_a_send(sender, then):
     assert len(sender.proxy.pairs) == 1
 
 
+@pytest.mark.proof_variants("postgres")
 def test_short_loops_leave_nothing_open(sender):
     gc.collect()
     gc.disable()
@@ -392,6 +422,7 @@ def test_an_interrupt_at_any_moment_stores_nothing_twice_and_blocks_no_later_sen
     assert stored == sorted({*stored, *confirmed}, key=int)
 
 
+@pytest.mark.proof
 def test_sends_work_on_uvloop(sender):
     uvloop = pytest.importorskip("uvloop", reason="needs uvloop")
 
@@ -409,6 +440,31 @@ def test_sends_work_on_uvloop(sender):
             loop.run_until_complete(sender.send(name))
     assert psutil.Process().num_fds() < descriptors + 10
     assert sender.stored() == names(20)
+
+
+JOBS = """
+import asyncio, psutil
+from celeriac import Celeriac
+
+app = Celeriac("jobs")
+
+@app.task(name="fan_out")
+async def fan_out(port):
+    for name in "abc":
+        await app.asend_task("other", (name,), queue="celery")
+    await asyncio.gather(*(app.asend_task("other", (name,), queue="celery") for name in "def"))
+    return [each.raddr.port for each in psutil.Process().net_connections("tcp") if each.raddr].count(port)
+"""
+
+
+@pytest.mark.proof_variants("redis")
+@pytest.mark.clean_store("it takes all messages")
+def test_a_coroutine_task_sends_through_one_connection(stack, url, tmp_path):
+    (tmp_path / "jobs.py").write_text(JOBS)
+    site = stack.enter_context(closing(Site(tmp_path, broker=url)))
+    site.start_worker("-c", "1", "-Q", "senders")
+    assert site.app.send_task("fan_out", (urlsplit(url).port,), queue="senders").get(timeout=WAIT_S) == 1
+    assert Sender(stack, url, has_proxy=False).stored() == list("abcdef")
 
 
 def test_events_about_sends_are_published_by_the_thread(stack, redis_url):

@@ -10,6 +10,8 @@ import pytest
 from celeriac._core.model.errors import BrokerRejected, CeleriacError, OperationalError
 from celeriac._core.model.message import Ack, Message, Requeue, Settlement, Verdict
 from celeriac._core.model.ports import Broker
+from celeriac._core.model.ports.publishing import PublishState
+from celeriac._core.system.sockets import wait_readable
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import NEVER_S, PROMPT_S, BrokerTestBase, ids_of
 from celeriac_conformance.broker.taking import take_as_worker
@@ -53,6 +55,27 @@ class BrokerDeliveryTests(BrokerTestBase):
         self.broker.publish([Message("empty", "t", "q", b"{}", b""), Message("large", "t", "q", b"{}", large)])
         bodies = {delivery.message.id: delivery.message.body for delivery in self.take_all(2)}
         assert bodies == {"empty": b"", "large": large}
+
+    def test_a_prepared_publish_is_stored_once_wherever_a_thread_takes_over(self) -> None:
+        self.publish("first")
+        for steps in (0, 1, 100):
+            messages = [Message(f"after-{steps}", "t", "q", b"{}", b"")]
+            publish = self.broker.prepare_publish(messages, lambda: None)
+            if publish is None:
+                self.broker.publish(messages)
+                continue
+
+            state = PublishState.WAITING
+            for _ in range(steps):
+                state = publish.advance()
+                if state is not PublishState.WAITING:
+                    break
+                wait_readable([publish.fileno()], PROMPT_S)
+            if state is not PublishState.STORED:
+                publish.finish()
+
+        assert sorted(ids_of(self.take_all(4))) == ["after-0", "after-1", "after-100", "first"]
+        assert not self.broker.take(["q"], 1, 0)
 
     def test_the_priority_a_message_was_given_is_delivered_with_it(self) -> None:
         self.publish("numbered", priority=7)

@@ -70,7 +70,7 @@ class RedisPendingPublish(PendingPublish):
         writer = self._writer
         try:
             send = self._encode(self._messages)
-            if writer.needs_declaration(send):
+            if send.needs_script and writer.needs_declaration(send):
                 return None
             request = writer.new_request(send)
             plan = writer.plan(request)

@@ -98,7 +98,10 @@ class RedisPublisher:
             size_bytes += len(envelope)
             has_lanes = has_lanes or has_entry(message)  # true for a lane, and also for the priority "high"
 
-        return PendingSend(rows, number, size_bytes, has_lanes, time.monotonic(), threading.get_ident(), is_essential())
+        essential = is_essential()
+        now = time.monotonic()
+        thread = threading.get_ident()
+        return PendingSend(rows, number, size_bytes, has_lanes, now, thread, essential, has_lanes or essential)
 
     def encode(self, message: Message) -> tuple[str, bytes]:
         """Return a message's list key and envelope. Raises `BrokerRejected`."""

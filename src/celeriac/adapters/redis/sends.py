@@ -46,17 +46,14 @@ class PendingSend(Struct, eq=False):
     thread: int
     is_essential: bool = False
     """Whether a server at ``maxmemory`` is to accept it, which also needs ``publish.lua``."""
+    needs_script: bool = False
+    """Whether it `has_lanes` or `is_essential`."""
     request: StoreRequest | None = None
     """The request that may have carried it to the server."""
     is_done: bool = False
     error: Exception | None = None
     wakeup: threading.Lock | None = None
     """Locked while its caller has to wait."""
-
-    @property
-    def needs_script(self) -> bool:
-        """Whether it has to be stored by ``publish.lua``."""
-        return self.has_lanes or self.is_essential
 
     def pushes(self) -> list[Command]:
         """Return one LPUSH for each list. Consumers pop at the other end, so they get the messages in order."""

@@ -209,7 +209,7 @@ class MessageWriter:
     def _send(self, request: StoreRequest, timeout_s: float) -> None:
         """Store the messages of a request and its marker."""
         sends = request.sends
-        if len(sends) > 1 or self.needs_declaration(sends[0]):
+        if len(sends) > 1 or (sends[0].needs_script and self.needs_declaration(sends[0])):
             deadline = time.monotonic() + timeout_s
             self._declare_apart(sends, timeout_s)
             timeout_s = max(deadline - time.monotonic(), 0.001)
@@ -217,9 +217,7 @@ class MessageWriter:
         self.judge(request, plan, self.shared.write(plan.commands, timeout_s, plan.data))
 
     def needs_declaration(self, send: PendingSend) -> bool:
-        """Return whether a send that is alone needs a request that declares its queues, before the one of `plan`."""
-        if not send.needs_script:
-            return False
+        """Return whether a send that `needs_script` has queues to declare, which takes a request before that of `plan`."""
         declared = self._declared if self._generation == self.shared.generation else ()
         return any(queue not in declared and not self._exchanges.is_transient(queue) for queue, _, _ in send.rows)
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.redis.client.connection import RedisConnection
-from celeriac.adapters.redis.client.transport import NOTHING, Command, pack
+from celeriac.adapters.redis.client.transport import Command, pack
 
 _SHORTEST_WAIT_S = 0.001
 """Enough to read the replies that have arrived while the caller was busy."""
@@ -66,16 +66,9 @@ class OpenExchange:
     def read_available(self, conn: RedisConnection) -> None:
         """Read the replies that have arrived."""
         try:
-            for _ in range(len(self.commands) - len(self.replies)):
-                reply = conn.receive(0.0)
-                if reply is NOTHING:
-                    return
-                self.replies.append(reply)
+            conn.read_available(self.replies, len(self.commands))
         except STORE_ERRORS as exc:
             self._fail(exc)
-        except BaseException:
-            conn.close()  # a reply may have been read and not kept
-            raise
 
     def complete(self, conn: RedisConnection, deadline: float) -> None:
         """Write and read the rest, until the exchange's timeout or the caller's `deadline` (monotonic)."""

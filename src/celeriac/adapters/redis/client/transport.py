@@ -313,6 +313,20 @@ class RedisTransport:
             self._fail(exc, timeout_s, sent=True)
             raise
 
+    def read_available(self, replies: list[Any], count: int) -> None:
+        """Add the replies that have arrived to a list, until it has `count`. Raises like `receive`, and never blocks."""
+        gets = self._gets
+        try:
+            for _ in range(count - len(replies)):
+                while (reply := gets()) is NOTHING:
+                    self._fill(0.0)
+                replies.append(reply)
+        except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
+            return
+        except BaseException as exc:
+            self._fail(exc, 0.0, sent=True)
+            raise
+
     def read_buffered(self) -> Any:
         """Return the next reply that has already been received, or NOTHING. Raises like `receive`.
 
