@@ -128,10 +128,11 @@ CASES = [
     ),
     (3, INVOICE, "a bill refused, a FAILURE, a cancel, a REVOKED", "a bill refused, a FAILURE, a resend, a PENDING"),
     (4, DEPOSIT, "a read, deploy, b read, a write", "a read, kill, b read, a write"),
-    (4, DEPOSIT, "a read begins, b read, a read ends", "a read refused, b read, a read"),
+    (4, DEPOSIT, "a read begins, b read, a read ends", "a read refused, b read, retry, a read"),
+    (4, DEPOSIT, "a read refused, b read, a read", "a read refused, a read, b read"),
     (4, DEPOSIT, "a read begins, kill, a read marked, b read, a write", "a announce, b read, a read"),
     (4, DEPOSIT, "failover, a read, b read, a write", "a read, failover, b read, a write"),
-    (4, LIMITED_DEPOSIT, "a read, a write begins, b read, a write ends", "a read, b read, a write"),
+    (4, LIMITED_DEPOSIT, "a read, b read, a write", "a read, a write, b read"),
     (5, ORDER, "a charge refused, a charge, retry, a charge", "a charge refused, retry, a charge"),
     (
         5,

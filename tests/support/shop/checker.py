@@ -385,7 +385,7 @@ class _JobChecker:
             if earlier.subject == "SUCCESS" or not may_change:
                 yield self._breach(3, f"was {earlier.subject}, and then {later.subject}")
 
-    # 4. A durable task gives up its place only where it waits.
+    # 4. A durable task gives up its place only where its code waits.
 
     def _check_place_is_kept(self) -> Iterator[Breach]:
         if self._job.kind != "deposit" and self._job.features != ("durable", "concurrency_limit"):
@@ -393,8 +393,8 @@ class _JobChecker:
 
         held_spans = [(work.began, work.ended) for work in self._work]
         for work, next_work in pairwise(self._work):
-            is_rate_limited = next_work.subject in self._job.rate_limited_parts
-            waits = work.subject == "announce" or work.outcome == "refused" or is_rate_limited
+            has_failed = work.outcome == "refused" and self._is_retried_between(work.ended, next_work.began)
+            waits = work.subject == "announce" or has_failed
             # Between two steps, the history does not show which worker has the task.
             may_be_killed = any(
                 self._history.between(self._name, fault, work.ended, next_work.began) for fault in ("kill", "failover")
