@@ -55,6 +55,8 @@ SENDS = {
     "chord": (2, lambda: chord([note.s("a"), note.s("b")])(join.s())),
     "chord of a generator": (2, lambda: chord(slow_header(), join.s()).delay()),
     "adelay": (1, lambda: async_to_sync(note.adelay)("a")),
+    "delay_many": (2, lambda: note.delay_many([("a",), ("b",)])),
+    "adelay_many": (2, lambda: async_to_sync(note.adelay_many)([("a",), ("b",)])),
     "awaited unique": (1, lambda: async_to_sync(once.adelay)("c")),
     "awaited chord": (1, async_to_sync(chord([note.s("a")], join.s()).aapply_async)),
     "coroutine": (2, async_to_sync(in_a_coroutine)),

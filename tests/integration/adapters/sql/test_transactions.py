@@ -85,9 +85,10 @@ def test_every_way_of_sending_joins_the_transaction(app, url):
         with app.batch(transaction=session):
             add.delay(1, 1)
             add.apply_async((1, 1), countdown=60)
+            add.delay_many([(1, 1), (2, 2)])
         assert queued(app) == []
         session.commit()
-    assert len(queued(app)) == 8
+    assert len(queued(app)) == 10
 
 
 def test_a_savepoint_that_is_rolled_back_takes_its_task_with_it(app, url):
@@ -173,6 +174,8 @@ def test_every_awaited_send_joins_an_asynchronous_transaction(postgres_server, m
         await app.AsyncResult("order").anotify("paid", transaction=transaction)
         async with app.batch(transaction):
             await add.adelay(1, 1)
+            await add.adelay_many([(1, 1)])
+            await once.adelay_many([()])
         await once.aapply_async(transaction=transaction)
 
     async def test():
@@ -185,7 +188,7 @@ def test_every_awaited_send_joins_an_asynchronous_transaction(postgres_server, m
             assert queued(app) == []
             await transaction.commit()
             await transaction.close()
-            assert app._celeriac.producer.broker().admin.purge("celery") == 6
+            assert app._celeriac.producer.broker().admin.purge("celery") == 8
 
     asyncio.run(test())
 
