@@ -70,6 +70,23 @@ def test_an_override_prevails_over_a_rate_from_remote_control(cluster):
         result.get(WAIT_S)
 
 
+@pytest.mark.one_store
+@pytest.mark.filterwarnings("ignore:.*priorit")  # RabbitMQ's queue has none, so only the worker orders the calls
+def test_an_urgent_call_passes_the_limited_backlog_of_its_key_and_of_others(cluster, tmp_path):
+    jobs, start = cluster
+    with jobs.app.batch():
+        for number in range(90):
+            jobs.sync.apply_async((number % 30, "backfill"), priority="low")
+    start(1)
+    eventually(lambda: len(lines(tmp_path / "sync")) >= 3, WAIT_S, "the backfill to begin")
+
+    jobs.sync.apply_async((29, "urgent"), priority="high")
+    before = len(lines(tmp_path / "sync"))
+    eventually(lambda: "urgent" in lines(tmp_path / "sync"), WAIT_S, "the urgent call")
+
+    assert lines(tmp_path / "sync").index("urgent") - before <= 8  # in turn, it would be the last of its key
+
+
 @pytest.mark.proof_variants("rabbit")
 def test_limits_hold_and_other_tasks_pass(cluster, tmp_path):
     jobs, start = cluster

@@ -5,7 +5,7 @@ import os
 import time
 from pathlib import Path
 
-from celeriac import Celeriac
+from celeriac import Celeriac, Limit
 
 app = Celeriac("limit_jobs")
 
@@ -54,6 +54,11 @@ async def one_each(user, is_long=False):
     note("one_each", user)
     if is_long:
         await asyncio.sleep(3600)
+
+
+@app.task(limits=[Limit("provider", rate="4/s"), Limit("lock", max_concurrency=1, by="account")], ignore_result=True)
+def sync(account, name):
+    note("sync", name)
 
 
 @app.task(unique_for=3600)
