@@ -27,6 +27,9 @@ FAILED_JOBS = ("retried job", "cancelled job")
 TRIPS = ("confirmed trip", "cancelled trip", "abandoned trip", "lapsed trip")
 ROWS = [f"row {number}" for number in range(120)]
 """Enough steps for a journal with pages."""
+UPLOADS = [("paid", "archive", 6), ("paid", "photo", 2), ("free", "archive", 8)]
+"""Tenants with their uploads and numbers of pages, in the order of sending."""
+BUSY_PAGES = 10
 EFFECTS = [
     *BOOKINGS,
     *("ready", "urgent", "compressed", "coroutine", "2030-01-02 9.99", "delayed", "retried", "interrupted", "added"),
@@ -38,8 +41,14 @@ EFFECTS = [
     *("shared", "shared then waiter", "early then latecomer", "debounced 3", "published"),
     *("ask spent", "ask held", "second question", "imported", "mapped 1", "mapped 2", "patch ['name'] (1, 2)"),
     *("party", "reminder", "unpack chained job"),
+    *(f"render {tenant} {upload} {page}" for tenant, upload, count in UPLOADS for page in range(count)),
+    *(f"render busy archive {page}" for page in range(BUSY_PAGES)),
+    *("look up 1", "write balance", "audit balance", "poll 2", "in+list"),
 ]
 BUDGET = Limit("budget", rate="1/s", cost="tokens", by="account")
+LOOKUPS = Limit("lookups", rate="1/d", burst=18_000, cost="count")
+"""The stored part of its burst takes 40 years to be saved up again."""
+ACCOUNT_LOCK = Limit("account lock", max_concurrency=1, by="account")
 
 app = Celeriac("stored_shop", worker_lease_s=3, result_expires=None, task_failure_expires_s=None)
 app.conf.update(dead_letter_expires_s=None, task_history_expires_s=None, worker_task_history=True)
@@ -79,8 +88,9 @@ def retried(self):
     effect("retried")
 
 
-@app.task
-def interrupted():
+@app.task(fair_by="tenant", then_by="upload")
+def interrupted(tenant, upload):
+    """It also leaves its key in the middle of a turn."""
     emit("first attempt" if IS_RECORDING else "second attempt")
     while IS_RECORDING:
         time.sleep(0.05)
@@ -112,6 +122,23 @@ def book(account, name):
 @app.task(fair_by="tenant")
 def export(tenant):
     effect(f"export {tenant}")
+
+
+@app.task(fair_by="tenant", then_by="upload")
+def render(tenant, upload, page):
+    effect(f"render {tenant} {upload} {page}")
+
+
+@app.task(limits=[LOOKUPS])
+def look_up(count):
+    effect(f"look up {count}")
+
+
+@app.task(bind=True)
+def poll(self, page):
+    if page == 1:
+        return self.snooze(CENTURY, args=[2])
+    return effect(f"poll {page}")
 
 
 @app.batch_task(size=2, wait=0.1, queue=HELD)
@@ -207,6 +234,25 @@ def interview():
         durable.step(durable.Step(name, limits=[BUDGET]), question, name, "interview", 8)
 
 
+def write_balance():
+    if IS_RECORDING:
+        effect("bank refused")
+        raise ConnectionError("bank")
+    effect("write balance")
+
+
+@app.task(durable=True, limits=[ACCOUNT_LOCK])
+def deposit(account):
+    """It keeps its permit while its step waits for a retry."""
+    retried = durable.Step("write", autoretry_for=(ConnectionError,), default_retry_delay=5, max_retries=None)
+    durable.step(retried, write_balance)
+
+
+@app.task(limits=[ACCOUNT_LOCK])
+def audit(account):
+    effect("audit balance")
+
+
 @app.task(bind=True, durable=True)
 def importer(self):
     emit("begun")
@@ -256,6 +302,19 @@ def wait_until(condition):
         time.sleep(0.05)
 
 
+def effects():
+    return Path("effects").read_text().splitlines()
+
+
+def check_order():
+    """The weight, the nested turns and the kept permit have decided what ran first."""
+    wait_until(lambda: set(effects()) >= set(EFFECTS))
+    renders = [name.split()[1:3] for name in effects() if name.startswith(("render paid", "render free"))]
+    assert [tenant for tenant, _ in renders[:8]].count("paid") > 4, renders
+    assert "photo" in [upload for tenant, upload in renders if tenant == "paid"][:6], renders
+    assert effects().index("write balance") < effects().index("audit balance")
+
+
 def is_awaited(event):
     return bool(app.operations.workflows.list(WorkflowFilter(awaits=event)).workflows)
 
@@ -280,7 +339,9 @@ def send_work():
     operations.queues.pause(HELD)
     operations.queues.pause("celery", key="tenant=acme")
     operations.queues.pause_task("paused")
-    operations.limits.set("provider", rate="77/m")
+    operations.limits.set("provider", rate="77/m", burst=7)
+    for tenant in ("paid", "busy"):
+        operations.queues.set_weight(f"tenant={tenant}", 3)
     app.schedules.add("yearly", note.s("scheduled"), "0 0 1 1 *")
     time.sleep(2)  # until the worker knows of the pauses
 
@@ -304,6 +365,11 @@ def send_work():
         store.delay(item)
     for name in BOOKINGS:
         book.delay("ann", name)
+    for tenant, upload, count in UPLOADS:
+        for page in range(count):
+            render.apply_async([tenant, upload, page], queue=HELD)
+    poll.apply_async([1], task_id="poll")
+    join.apply_async([["in", "list"]], queue=HELD)
 
     (note.s("first") | follow.s("second").set(queue=HELD)).delay()
     group(note.s("done"), note.s("member").set(queue=HELD)).apply_async(task_id="group").save()
@@ -321,6 +387,8 @@ def send_work():
     ask.delay("held", 0, CENTURY.total_seconds()).get(120)
     for account in ("spent", "held"):
         ask.delay(account, 1)
+    look_up.delay(15_000).get(120)
+    look_up.apply_async([1], queue=HELD)
 
     reminder.apply_async(["reminder"], task_id="reminder", eta=datetime.now(timezone.utc) + CENTURY)
     party.apply_async(task_id="party")
@@ -339,10 +407,17 @@ def send_work():
     for name in TRIPS:
         trip.apply_async([name], task_id=name)
     wait_until(lambda: sum("unbook" in repr(task) for task in operations.queues.peek(HELD, limit=100)) == 2)
+    deposit.delay("ann")
+    wait_until(lambda: "bank refused" in effects())
+    audit.delay("ann")
     sleeper.delay()
     interview.delay()
     note.apply_async(["finished"], task_id="finished").get(120)
-    next(interrupted.apply_async(task_id="interrupted").stream())
+    with app.batch():
+        interrupted.apply_async(["busy", "archive"], task_id="interrupted")
+        for page in range(BUSY_PAGES):
+            render.delay("busy", "archive", page)
+    next(app.AsyncResult("interrupted").stream())
 
 
 def release_work():
@@ -353,6 +428,9 @@ def release_work():
     assert app.AsyncResult("finished").result == "finished"
     assert repr(app.AsyncResult("repaired").result) == "KeyError('price')"
     assert "77/m" in repr(operations.limits.get("provider"))
+    assert operations.limits.use("provider").burst == 7
+    assert 2_999 <= operations.limits.use("lookups").burst_left < 18_000
+    assert operations.queues.weights() == {"tenant=busy": 3, "tenant=paid": 3}
     assert app.AsyncResult("importer").info == {"rows": len(ROWS)}
     for account in ("spent", "held"):
         assert operations.limits.use("budget", account).is_used_up
@@ -371,7 +449,7 @@ def release_work():
     app.AsyncResult("owing chain").revoke()
     app.AsyncResult("cancelled trip").revoke()
     app.AsyncResult("confirmed trip").notify("confirmation")
-    operations.queues.running_now("celery", ["delayed", "retried", "owner", "reminder"]).run()
+    operations.queues.running_now("celery", ["delayed", "retried", "owner", "reminder", "poll"]).run()
     app.AsyncResult("owner").get(120)  # before its waiter looks again, which would give up in a store over a week old
     operations.queues.resume("celery", key="tenant=acme")
     operations.queues.resume_task("paused")
@@ -383,3 +461,4 @@ def release_work():
     assert output_of("importer") == (["begun", "checked", "imported"], [])
     assert output_of("interrupted") == (["second attempt"], ["first attempt"])
     wait_until(lambda: app.AsyncResult("revoked").state == app.AsyncResult("expired").state == "REVOKED")
+    check_order()
