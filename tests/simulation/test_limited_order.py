@@ -191,7 +191,7 @@ def play(cluster, chance, per_s, keys, kills=False):
     return calls
 
 
-@pytest.mark.proof_variants(r"-([1-9]|\d\d)$")
+@pytest.mark.proof_variants(r"-([1-9]|\d\d)$|long runs")
 @pytest.mark.parametrize("seed", range(30))
 @pytest.mark.parametrize("kind", [kind for kind in SCARCE if kind != "slow rate and locks"])
 def test_no_call_starts_while_a_more_urgent_one_waits_for_the_same_limit(make, kind, seed):
@@ -278,7 +278,8 @@ def test_weights_hold_under_a_limit(make, kind, tenants, nodes):
     cluster = make(limits, run_s, nodes=nodes, lane=FAIR)
     per_s *= nodes if kind == "worker's rate" else 1
 
-    starts = 10 * (tenants + 2) * (5 if kind == "fast" or tenants == 3 else 1)  # a grant has up to five permits
+    starts = 10 * (tenants + 2) * (5 if kind == "fast" else 1)  # there, a grant has up to five permits
+    starts = max(starts, 150)
 
     shares = shares_of(cluster, tenants, {0: 3}, starts, per_s)
 

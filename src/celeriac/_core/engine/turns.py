@@ -41,15 +41,18 @@ def note_grant(limiter: Limiter, count: int, weights: LaneWeights, now_s: float)
     """Count a grant of `count` permits towards the turns of a limiter and of its fair lane.
 
     A turn has as many grants as the weight. Under a high rate each grant has several permits, so a turn that counted
-    permits would end with its first grant, whatever the weight.
+    permits would end with its first grant, whatever the weight. But if a limiter was resumed for several starts, the
+    turn ends with the last of them.
     """
+    has_several_starts = limiter.is_in_turn or limiter.starts_left > 1
     limiter.starts_left = max(0, limiter.starts_left - count)
     limiter.is_in_turn = limiter.starts_left > 0
     if not limiter.fair_key:
         limiter.turn.ended_at = now_s
         return
 
-    weight = weights.of(limiter.fair_key)
+    is_last_grant = has_several_starts and not limiter.is_in_turn
+    weight = 1 if is_last_grant else weights.of(limiter.fair_key)
     limiter.turn.use(weight, now_s)
     for bucket in limiter.buckets:
         if turn := bucket.turns.get(limiter.fair_key):
