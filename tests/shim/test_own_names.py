@@ -12,7 +12,7 @@ pytestmark = pytest.mark.slow
 
 ADDITIONS = {
     "task": """aapply_async adelay adelay_many apply_async_on_commit call_runs_coroutine delay_many delay_on_commit
-        keep_failures memory_limit progress""",
+        keep_failures memory_limit progress snooze""",
     "app": """asend_task batch batch_task history integration monitor_warnings operations queue_selection revoke
         schedules subtask""",
 }

@@ -19,7 +19,7 @@ _ROUNDING_ERROR_MS = 0.001
 """Floating-point error in sums of seconds, ignored when rounding up to milliseconds."""
 
 
-class Timeline(Protocol):
+class ClockMover(Protocol):
     """What moves a clock, and runs all that becomes due meanwhile."""
 
     def advance(self, duration: float) -> object:
@@ -36,8 +36,8 @@ class SandboxClock:
     are due at the same time.
     """
 
-    def __init__(self, timeline: Timeline | None = None) -> None:
-        self._timeline = timeline
+    def __init__(self, mover: ClockMover | None = None) -> None:
+        self._mover = mover
         self._began_at = float(math.floor(time.time()))
         self._passed_s = 0.0
 
@@ -55,17 +55,17 @@ class SandboxClock:
 
     def sleep(self, duration_s: float, /) -> None:
         """Let so many virtual seconds pass."""
-        if self._timeline is None:
+        if self._mover is None:
             self.move_to(self._passed_s + duration_s)
         else:
-            self._timeline.advance(duration_s)
+            self._mover.advance(duration_s)
 
     async def asleep(self, duration_s: float, /) -> None:
         """Like `sleep`, without blocking the event loop."""
-        if self._timeline is None:
+        if self._mover is None:
             self.sleep(duration_s)
         else:
-            await self._timeline.aadvance(duration_s)
+            await self._mover.aadvance(duration_s)
 
     def placed(self, options: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the call options with `eta` and `expires` translated to this clock.

@@ -6,7 +6,7 @@ With ``unique_for=60``, the first of the equal calls within a minute runs, and t
 while the call runs or is not yet due.
 
 With ``debounce=5``, a call waits for five seconds, and an equal call within that time supersedes it, so that only the
-last one runs. Debounced calls that follow each other so closely form a *burst*, which lasts at most `debounce_max`. In
+last one runs. Debounced calls that follow each other so closely form a *debounce burst*, which lasts at most `debounce_max`. In
 a backlog, a call also gives way to a later burst, if a run of its key has started since it was sent.
 
 Calls are *equal* if they have the same key. It consists of the task's name and a digest of the arguments, or of those

@@ -27,7 +27,7 @@ _Lane = TypeVar("_Lane")
 _Row = TypeVar("_Row")
 
 
-class Member(NamedTuple):
+class TurnTaker(NamedTuple):
     """A lane or a sublane that has ready messages."""
 
     key: Any
@@ -115,8 +115,8 @@ class _Circle(Generic[_Lane, _Row]):
         begun: A member and how many messages it has had in its turn. It counts only if that member comes first.
     """
 
-    def __init__(self, members: Iterator[Member], begun: tuple[_Lane, int] | None = None) -> None:
-        self.filled: dict[_Lane, Member] = {}
+    def __init__(self, members: Iterator[TurnTaker], begun: tuple[_Lane, int] | None = None) -> None:
+        self.filled: dict[_Lane, TurnTaker] = {}
         """The members that were read and are not known to be empty."""
         self._planned: dict[_Lane, int] = {}
         """How many messages the rounds so far have asked of each member."""
@@ -182,7 +182,7 @@ class KeyedClaim(Generic[_Lane, _Row]):
     """The keyed side of one claim from one source.
 
     The store calls `plan` and `receive` in turn, until it has enough or the plan is empty, and then `end`. A plan
-    consists of *parts*: a lane with one of its sublanes, or with None if it has none.
+    consists of parts, each of which is a lane with one of its sublanes, or with None if it has none.
 
     Args:
         lanes: The lanes with ready messages, once around from `KeyedTurns.last`.
@@ -194,7 +194,7 @@ class KeyedClaim(Generic[_Lane, _Row]):
         self,
         turns: KeyedTurns[_Lane],
         source: Hashable,
-        lanes: Iterator[Member],
+        lanes: Iterator[TurnTaker],
         read_sublanes: Callable[[Mapping[_Lane, SublanePage]], Mapping[_Lane, Sequence[int]]],
         id_of: Callable[[_Row], int | str],
     ) -> None:
@@ -215,7 +215,7 @@ class KeyedClaim(Generic[_Lane, _Row]):
         self._received: dict[_Lane, list[_Row]] = {}
         self._sublane_shares: dict[_Lane, dict[int, int]] = {}
 
-    def _noting_nested(self, lanes: Iterator[Member]) -> Iterator[Member]:
+    def _noting_nested(self, lanes: Iterator[TurnTaker]) -> Iterator[TurnTaker]:
         for lane in lanes:
             if lane.has_sublanes:
                 self._nested.add(lane.key)
@@ -247,7 +247,7 @@ class KeyedClaim(Generic[_Lane, _Row]):
         for lane, page in pages.items():
             self._sublanes[lane] = _Circle(self._once_around(lane, page, found[lane]))
 
-    def _once_around(self, lane: _Lane, start: SublanePage, found: Sequence[int]) -> Iterator[Member]:
+    def _once_around(self, lane: _Lane, start: SublanePage, found: Sequence[int]) -> Iterator[TurnTaker]:
         """Yield each sublane of a lane. `found` is the first page, and later ones are longer."""
         page = start
         place = (False, -1)
@@ -256,7 +256,7 @@ class KeyedClaim(Generic[_Lane, _Row]):
                 if start.place_of(sublane) <= place:
                     return
                 place = start.place_of(sublane)
-                yield Member(sublane)
+                yield TurnTaker(sublane)
 
             if len(found) < page.count_max:
                 return

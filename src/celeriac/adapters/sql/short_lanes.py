@@ -5,8 +5,6 @@ weight 100 and one message each, that would be a round for each message. So if s
 one statement first counts the short ones.
 """
 
-
-
 from __future__ import annotations
 
 from collections.abc import Mapping
