@@ -22,6 +22,8 @@ from celeriac.adapters.sql.schema import UNORDERED
 from celeriac.adapters.sql.statements import fetch
 
 LANE_RANK_MAX = UNORDERED + SUBLANE_MAX
+SeenIds = dict[tuple[str, int, int], list[int]]
+"""The first ids that one claim has read, by a lane with the lowest and the highest rank of one of its parts."""
 _LANES_MAX = 100
 """The most lanes in one statement that has a query for each."""
 
@@ -64,11 +66,14 @@ class Sublanes:
             next=_HEAD.format(rows=self._rows, among=f"lane_rank > walk.lane_rank AND {bound}"),
         )
 
-    def read(self, conn: sa.Connection, values: Row, pages: Mapping[str, SublanePage]) -> dict[str, list[int]]:
-        """Return the ranks on a page of each lane, in the order of that page."""
+    def read(
+        self, conn: sa.Connection, values: Row, seen: SeenIds, pages: Mapping[str, SublanePage]
+    ) -> dict[str, list[int]]:
+        """Return the ranks on a page of each lane, in the order of that page, and add their first ids to `seen`."""
         ranks: dict[str, list[int]] = {name: [] for name in pages}
         for row in self._heads(conn, values, pages):
             ranks[row.lane].append(row.lane_rank)
+            seen[row.lane, row.lane_rank, row.lane_rank] = [row.id]
         return {name: sorted(ranks[name], key=page.place_of)[: page.count_max] for name, page in pages.items()}
 
     def oldest_id(self, conn: sa.Connection, values: Row, name: str) -> int | None:
