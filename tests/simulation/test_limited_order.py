@@ -288,6 +288,19 @@ def test_weights_hold_under_a_limit(make, kind, tenants, nodes):
     assert shares[0] / others == pytest.approx(3, rel=0.1), shares
 
 
+@pytest.mark.proof_variants("-2$")
+@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize("limits", [shared(FAST_RATE), shared(FAST_RATE, LOOSE)], ids=["one line", "keys"])
+def test_many_tenants_get_their_shares_of_a_high_rate_within_a_thousand_starts(make, limits, nodes):
+    cluster = make(limits, 0.001, nodes=nodes, lane=FAIR)
+
+    shares = shares_of(cluster, 40, {0: 3}, 1008, 200)
+
+    assert shares.total() >= 1000
+    assert shares[0] / shares.total() == pytest.approx(3 / 42, rel=0.05), shares
+    assert min(shares[tenant] for tenant in range(40)) >= (23 if nodes == 1 else 15), shares
+
+
 @pytest.mark.parametrize("accounts", [20, 300])
 def test_a_tenant_with_many_accounts_gets_one_share_of_a_limit(make, accounts):
     cluster = make(shared(RATE, ACCOUNT), 0.01, lane=FAIR)

@@ -11,8 +11,13 @@ That order applies twice: to the limiters that hold jobs, when they ask for perm
 
 from __future__ import annotations
 
+from math import inf
+
 from celeriac._core.engine.limiter import Limiter, LimitState, Turn
 from celeriac._core.model.ports.lanes import LaneWeights
+
+_ANSWERS_PER_GRANT = 2
+"""A grant in a weighted turn covers the tokens of this many times as long as its answer takes."""
 
 
 def note_fair_key(limiter: Limiter, fair_key: str) -> None:
@@ -35,6 +40,21 @@ def asking_order(limiter: Limiter) -> tuple[int, float, float]:
         most_shared = max(scarce, key=lambda bucket: (len(bucket.turns), not bucket.key.digest))
         turn = most_shared.turns.get(limiter.fair_key, turn)
     return -limiter.urgency, turn.ended_at, limiter.turn.ended_at
+
+
+def grant_max(limiter: Limiter, weights: LaneWeights) -> float:
+    """Return how many permits a limiter may ask for at once, so that turns stay short. It may be infinite.
+
+    At 200 starts a second, a grant usually has four permits. A round of 40 fair lanes would then take 160 starts, and
+    their shares would be right only over many thousands. Where weights matter, a grant is therefore only as large as it
+    has to be to keep up with the rate.
+    """
+    if not (limiter.fair_key and weights.by_lane):
+        return inf
+
+    shared = [bucket for bucket in limiter.buckets if bucket.is_scarce and len(bucket.turns) > 1]
+    interval_s = max((bucket.interval_s for bucket in shared), default=0.0)
+    return 1 + _ANSWERS_PER_GRANT * limiter.answer_s // interval_s if interval_s else inf
 
 
 def note_grant(limiter: Limiter, count: int, weights: LaneWeights, now_s: float) -> None:

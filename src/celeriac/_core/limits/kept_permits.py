@@ -1,8 +1,8 @@
-"""The permits that a durable task keeps under its concurrency limits while it is between two runs.
+"""The permits that a durable task has under its concurrency limits, during its runs and between them.
 
 A permit usually belongs to a node, and ends with the run. A durable task, however, also ends a run where its code does
-not wait, for example because its worker is stopping, or because a step waits for its rate or its retry. If another call
-took the permit then, it would run between two steps that rely on the limit as a lock.
+not wait, for example because its worker is stopping or is killed, or because a step waits for its rate or its retry. If
+another call took the permit then, it would run between two steps that rely on the limit as a lock.
 
 The task therefore becomes a permit holder. It appears in `BucketRecord.running` as a node does, and has a lease of its
 own, whose value is a `KeptPermits`. Any message of the task may then run without a new permit, because the journal lets
@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from celeriac._core.limits.keys import digest_of
-from celeriac._core.model.marks.durable import COPY_PROPERTY, SENT_PROPERTY
+from celeriac._core.model.marks.durable import COPY_PROPERTY, PAUSE_PROPERTY, SENT_PROPERTY, STEP_RETRY
 from celeriac._core.model.message import Message
 
 KEPT_S = 3600.0
@@ -28,6 +28,8 @@ It has to outlast a deploy and a backlog, and is also how long a lost message bl
 """
 HOLDER_START = "task:"
 """Tells the name of a holder from that of a node."""
+HOLDER_URGENCY = 1000
+"""The urgency of a holder that waits for its task's rates. It is above any priority, because others wait for its permits."""
 
 
 class KeptPermits(Struct, frozen=True, omit_defaults=True):
@@ -62,7 +64,16 @@ def holder_of(message: Message) -> str:
 
 def stamp_of(message: Message) -> str:
     """Return what tells a message from the others of its durable task."""
+    properties = _properties_of(message)
+    return str(properties.get(COPY_PROPERTY) or properties.get(SENT_PROPERTY, ""))
+
+
+def follows_step_retry(message: Message) -> bool:
+    """Return whether a message continues a task that has kept its permits for the retry of a step."""
+    return _properties_of(message).get(PAUSE_PROPERTY) == STEP_RETRY
+
+
+def _properties_of(message: Message) -> dict[str, object]:
     with suppress(msgspec.MsgspecError, ValueError, RecursionError):  # the child reports malformed properties
-        properties = msgspec.json.decode(message.properties, type=dict[str, object])
-        return str(properties.get(COPY_PROPERTY) or properties.get(SENT_PROPERTY, ""))
-    return ""
+        return msgspec.json.decode(message.properties, type=dict[str, object])
+    return {}

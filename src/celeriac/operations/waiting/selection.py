@@ -5,7 +5,8 @@ key. This module translates between the two. Where the value of a key is hidden,
 
 The tasks with one key can be in several lanes. They are sent to a *fair* lane (`fair_by`) or an ordered lane
 (`ordered_by`). Tasks that wait for a limit or for the end of a pause are in a *limit lane*, and each fair lane gets a
-limit lane of its own. `celeriac._core.limits.lanes` has examples of the names.
+limit lane of its own. So does each key of the durable tasks that have kept their permits.
+`celeriac._core.limits.lanes` has examples of the names.
 """
 
 from __future__ import annotations
@@ -17,7 +18,17 @@ from functools import partial
 
 from celeriac._client.key_secret import has_key_secret, key_secret
 from celeriac._core.limits.definitions import joint_digest, limit_keys
-from celeriac._core.limits.lanes import FAIR, LIMIT, ORDER, is_lane_of, keyed_lane, lane_within, limit_lane, pause_lane
+from celeriac._core.limits.lanes import (
+    FAIR,
+    LIMIT,
+    ORDER,
+    is_lane_of,
+    kept_lane,
+    keyed_lane,
+    lane_within,
+    limit_lane,
+    pause_lane,
+)
 from celeriac._core.model.calls.hidden import HiddenArguments
 from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import InvalidArgument, NotFound
@@ -81,16 +92,20 @@ class LaneSelection:
         # `own` is the lane of the task's limits. Its name is right only if the key has a value for each of their
         # parameters, and it is used only then. It is selected as a whole if the key has no other parameter.
         own = limit_lane(policy.name, joint_digest(limit_keys(policy.limits, (), known)))
-        if parameters and parameters == key.keys():
-            self._names.add(own)
+        names = {own} if parameters and parameters == key.keys() else set()
 
         for fair in fair_lanes:
             if policy.lane is not None and not is_lane_of(policy.lane, fair):
                 continue
+            names.add(fair)
             if parameters <= key.keys():
-                self._names.add(lane_within(own, fair))
+                names.add(lane_within(own, fair))
             elif policy.lane is not None:
                 self._knows_all_names = False
+
+        self._names.update(names)
+        if policy.is_durable and policy.limits.shared:
+            self._names.update(kept_lane(policy.name, name) for name in names)
 
     def names_in(self, lanes: Lanes, queue: str) -> list[str]:
         """Return the names of the selected lanes. Those that depend on further keys are looked for in the queue."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 
 import pytest
@@ -66,13 +67,38 @@ def test_the_place_outlasts_crashes_and_the_pause_after_them(cluster, tmp_path, 
     assert_no_overlap(jobs, tmp_path / "ledger", first, others)
 
 
-@pytest.mark.parametrize("store", ["sqlite"])
-def test_a_purge_frees_the_place(cluster, tmp_path):
+def kill_whole(worker):
+    for pid in worker.tree():
+        os.kill(pid, signal.SIGKILL)
+
+
+@pytest.mark.one_store
+@pytest.mark.parametrize("store", ["redis", *(pytest.param(each, marks=PROOF) for each in STORES if each != "redis")])
+def test_the_place_outlasts_a_worker_that_is_killed_in_the_first_run(cluster, tmp_path):
     jobs, start = cluster
-    worker = start("-c", "1")
+    killed = start("-c", "1", "--", "worker_lease_s=2")
+    first = jobs.deposit.delay("ledger", "outlasts")
+    eventually(lambda: lines(tmp_path / "outlasts"), WAIT_S)
+    start()
+    others = [jobs.deposit.delay("ledger") for _ in range(10)]
+    kill_whole(killed)
+
+    assert_no_overlap(jobs, tmp_path / "ledger", first, others)
+
+
+@pytest.mark.parametrize("store", ["sqlite"])
+@pytest.mark.parametrize("is_killed", [False, pytest.param(True, marks=PROOF)])
+def test_a_purge_frees_the_place(cluster, tmp_path, is_killed):
+    jobs, start = cluster
+    worker = start("-c", "1", "--", "worker_lease_s=2")
     jobs.deposit.delay("ledger", "pauses")
     eventually(lambda: lines(tmp_path / "pauses"), WAIT_S)
-    worker.stop()
+    if is_killed:
+        kill_whole(worker)
+        start("-Q", "other")  # it returns the message to its queue
+        eventually(lambda: jobs.app.operations.queues.get("celery").ready, WAIT_S)
+    else:
+        worker.stop()
     assert jobs.app.operations.limits.use("account", "ledger").running == 1
 
     assert jobs.app.operations.queues.purge("celery") == 1
