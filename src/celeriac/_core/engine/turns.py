@@ -11,7 +11,7 @@ That order applies twice: to the limiters that hold jobs, when they ask for perm
 
 from __future__ import annotations
 
-from math import inf
+from math import inf, nextafter
 
 from celeriac._core.engine.limiter import Limiter, LimitState, Turn
 from celeriac._core.model.ports.lanes import LaneWeights
@@ -57,13 +57,17 @@ def grant_max(limiter: Limiter, weights: LaneWeights) -> float:
     return 1 + _ANSWERS_PER_GRANT * limiter.answer_s // interval_s if interval_s else inf
 
 
-def note_grant(limiter: Limiter, count: int, weights: LaneWeights, now_s: float) -> None:
+def note_grant(limiter: Limiter, count: int, limits: LimitState, now_s: float) -> None:
     """Count a grant of `count` permits towards the turns of a limiter and of its fair lane.
 
     A turn has as many grants as the weight. Under a high rate each grant has several permits, so a turn that counted
     permits would end with its first grant, whatever the weight. But if a limiter was resumed for several starts, the
     turn ends with the last of them.
     """
+    # Several grants may have the same time, and the order of their turns must not be lost.
+    now_s = max(now_s, nextafter(limits.granted_at, inf))
+    limits.granted_at = now_s
+
     has_several_starts = limiter.is_in_turn or limiter.starts_left > 1
     limiter.starts_left = max(0, limiter.starts_left - count)
     limiter.is_in_turn = limiter.starts_left > 0
@@ -72,7 +76,7 @@ def note_grant(limiter: Limiter, count: int, weights: LaneWeights, now_s: float)
         return
 
     is_last_grant = has_several_starts and not limiter.is_in_turn
-    weight = 1 if is_last_grant else weights.of(limiter.fair_key)
+    weight = 1 if is_last_grant else limits.weights.of(limiter.fair_key)
     limiter.turn.use(weight, now_s)
     for bucket in limiter.buckets:
         if turn := bucket.turns.get(limiter.fair_key):
