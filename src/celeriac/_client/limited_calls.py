@@ -22,6 +22,7 @@ from celeriac._core.limits.definitions import NO_KEY, limit_costs, limit_keys
 from celeriac._core.limits.keys import Key
 from celeriac._core.limits.step_tokens import decide_step
 from celeriac._core.limits.table import LimitTable, shown_key
+from celeriac._core.limits.weights import stored_weight
 from celeriac._core.model.calls.call import RequestFields
 from celeriac._core.model.calls.hidden import SECRETS, HiddenArguments
 from celeriac._core.model.calls.policy import KeyArgument, TaskLimits, TaskPolicy, key_label
@@ -46,6 +47,7 @@ class Requester(NamedTuple):
     task: str | None = ""
     """The task under whose name operators see the limit, "" for `Limit.acquire`, or None if they see it already."""
     urgency: int = 0
+    fair_lane: str = ""
 
 
 def requester_of(app: AppLike, policy: TaskPolicy, fields: RequestFields) -> Requester:
@@ -56,7 +58,7 @@ def requester_of(app: AppLike, policy: TaskPolicy, fields: RequestFields) -> Req
     """
     served = as_served(policy, fields)
     urgency = 0 if fields.priority is None else app._celeriac.producer.unopened_broker().urgency_of(fields.priority)
-    return Requester(_short_digest(fields.id), _short_digest(served.fair_lane), policy.name, urgency)
+    return Requester(_short_digest(fields.id), _short_digest(served.fair_lane), policy.name, urgency, served.fair_lane)
 
 
 def _short_digest(text: str) -> str:
@@ -112,9 +114,13 @@ class LimitedCall:
         table = self.table()
         wanted = [(limit, self.key(name).digest) for name, limit in self.limits.items()]
         costs = {name: [cost] for name, cost in self.costs.items()}
+        weight = None if requester.fair_lane else 1
 
         for _ in range(_SWAPS_MAX):
             buckets = table.read_buckets(wanted)
+            if weight is None and any(bucket.record.waiters for bucket in buckets):  # it only orders a queue
+                weight = stored_weight(self.app._celeriac.state_store.open("a cluster-wide limit"), requester.fair_lane)
+
             now = wall()
             waited_s = max(0.0, now - since_at)
             asker = Asker(
@@ -125,6 +131,7 @@ class LimitedCall:
                 catch_up_s=min(_CATCH_UP_S, waited_s),
                 costs=costs,
                 urgency=requester.urgency,
+                weight=weight or 1,
             )
 
             # An operator may have added a concurrency. A requester has no lease with which it could hold a permit.

@@ -20,7 +20,10 @@ These rules apply:
 - It does not give way to equally urgent steps that are ahead of it, because they are suspended and may come back late.
   Among those, the queue only spreads the times at which they ask again.
 - The exception is a step whose fair lane has had the latest token. It gives way to the steps of other lanes that are
-  ahead of it, so that one lane cannot take all tokens.
+  ahead of it, so that one lane cannot take all tokens. A step also gives way to those with a higher weight that are
+  ahead of it, because they have queued up there after it was told when to ask again.
+- The fair lanes take turns in *rounds*. A new step is ``1 / weight`` of a round after the last one of its lane, or
+  after the current round if that is later. A lane with the weight 3 thus starts three steps in each round.
 
 Steps use the same types as nodes, so two fields have another meaning for them. `node` in `Asker` and `Waiter`
 identifies the step, by a digest of its task's id. `line`, there and in `BucketRecord`, is a digest of its fair lane.
@@ -28,7 +31,6 @@ identifies the step, by a digest of its task's id. `line`, there and in `BucketR
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from math import inf
 from operator import attrgetter
@@ -80,7 +82,7 @@ def decide_step(
         (limit, rules.at_interval(record, limit.interval_s)) for limit, record in zip(limits, records, strict=True)
     ]
     if all(_is_due(limit, record, asker) for limit, record in buckets):
-        return StepToken([rules.granted(limit, record, asker, 1) for limit, record in buckets])
+        return StepToken([_granted(limit, record, asker) for limit, record in buckets])
 
     # The step is refused. Its wait in a bucket depends on its position, so each working copy in whose queue the step is
     # new gets a placeholder with ``until=inf``, which shows where the step would wait.
@@ -103,7 +105,8 @@ def decide_step(
     retry_at = asker.now + min(wait_s, max(recheck_s, wait_s * _RECHECK_SHARE))
     # The step keeps its position in the queue until this time, and loses it if it has not asked again by then.
     until = retry_at + min(_ABSENT_MAX_S, _ABSENT_S + waited_s * _GROWTH_SHARE)
-    waiter = Waiter(asker.node, until, asker.cost(limit), is_step=True, line=asker.line, urgency=asker.urgency)
+    position = next((each for each in record.waiters if each.node == asker.node), None) or _placeholder(record, asker)
+    waiter = replace(position, until=until, cost=asker.cost(limit), urgency=asker.urgency, weight=asker.weight)
     # This is the only working copy that is stored. The real waiter replaces its placeholder, at the same position.
     changed[index] = rules.queued(record, waiter, asker.now)
     return StepToken(changed, retry_at)
@@ -125,23 +128,30 @@ def _with_position(record: BucketRecord, asker: Asker) -> BucketRecord:
 
     equals = [waiter for waiter in waiters if waiter.urgency == asker.urgency]
     others = [waiter for waiter in waiters if waiter.urgency != asker.urgency]
-    placeholder = Waiter(asker.node, until=inf, is_step=True, urgency=asker.urgency)
-    equals.insert(_fair_position(equals, asker.line), placeholder)
+    placeholder = _placeholder(record, asker)
+    later = (position for position, waiter in enumerate(equals) if waiter.round > placeholder.round)
+    equals.insert(next(later, len(equals)), placeholder)
 
     waiters = sorted([*equals, *others], key=attrgetter("urgency"), reverse=True)
     nodes = [waiter for waiter in waiters[_WAITERS_MAX:] if not waiter.is_step]
     return replace(record, waiters=(*waiters[:_WAITERS_MAX], *nodes))
 
 
-def _fair_position(waiters: Sequence[Waiter], line: str) -> int:
-    """Return where a new step queues up: the nth step of a lane goes before step n + 1 of any other."""
-    own_count = 1 + sum(waiter.line == line for waiter in waiters)
-    counts: Counter[str] = Counter()
-    for position, waiter in enumerate(waiters):
-        counts[waiter.line] += 1
-        if waiter.is_step and counts[waiter.line] > own_count:
-            return position
-    return len(waiters)
+def _placeholder(record: BucketRecord, asker: Asker) -> Waiter:
+    """Return the waiter of a step that is new to a queue, with its round."""
+    own_rounds = [
+        waiter.round
+        for waiter in record.waiters
+        if waiter.line == asker.line and waiter.urgency == asker.urgency and waiter.until > asker.now
+    ]
+    own_round = max([record.round, *own_rounds]) + 1 / asker.weight
+    return Waiter(asker.node, until=inf, is_step=True, line=asker.line, urgency=asker.urgency, round=own_round)
+
+
+def _granted(limit: SharedLimit, record: BucketRecord, asker: Asker) -> BucketRecord:
+    """Return the record after a step's start, which may begin a later round."""
+    own_rounds = [waiter.round for waiter in record.waiters if waiter.node == asker.node]
+    return replace(rules.granted(limit, record, asker, 1), round=max([record.round, *own_rounds]))
 
 
 def _is_due(limit: SharedLimit, record: BucketRecord, asker: Asker) -> bool:
@@ -150,7 +160,10 @@ def _is_due(limit: SharedLimit, record: BucketRecord, asker: Asker) -> bool:
     before = [
         waiter
         for waiter in rules.waiters_before(record, asker)
-        if not waiter.is_step or waiter.urgency > asker.urgency or (had_latest_token and waiter.line != asker.line)
+        if not waiter.is_step
+        or waiter.urgency > asker.urgency
+        or waiter.weight > asker.weight
+        or (had_latest_token and waiter.line != asker.line)
     ]
     # A token is granted up to `ahead_s` before it is due, which leaves time for the state store's answer.
     return _wait_s(limit, record, asker, before) <= asker.ahead_s

@@ -76,3 +76,25 @@ def test_an_urgent_step_that_does_not_come_back_holds_others_up_only_briefly(app
 
     assert backfill.successful()
     assert "urgent" not in did
+
+
+@pytest.mark.slow
+@pytest.mark.proof_variants("^(40|3-8)")
+@pytest.mark.parametrize(("tenants", "tasks_each"), [(2, 1), (3, 8), (8, 2), (40, 1)])
+def test_the_keys_of_waiting_steps_get_shares_by_their_weights(app, sandbox, did, tenants, tasks_each):
+    @app.task(durable=True, fair_by="tenant")
+    def page(tenant):
+        durable.step(PAGE, did, tenant)
+        page.delay(tenant)
+
+    app.operations.queues.set_weight("tenant=0", 3)
+    for tenant in [*range(tenants)] * tasks_each:
+        page.delay(tenant)
+    sandbox.advance(2 * (tenants + 2))
+    did.clear()
+    starts = max(200, 20 * (tenants + 2))
+    sandbox.advance(starts)
+
+    assert len(did) >= starts - 1
+    assert did.count(0) / len(did) == pytest.approx(3 / (tenants + 2), rel=0.05)
+    assert min(map(did.count, range(tenants))) / len(did) == pytest.approx(1 / (tenants + 2), rel=0.1)
