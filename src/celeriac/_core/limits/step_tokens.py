@@ -22,7 +22,7 @@ These rules apply:
 - The exception is a step whose fair lane has had the latest token. It gives way to the steps of other lanes that are
   ahead of it, so that one lane cannot take all tokens. A step also gives way to those with a higher weight that are
   ahead of it, because they have queued up there after it was told when to ask again.
-- The fair lanes take turns in *rounds*. A new step is ``1 / weight`` of a round after the last one of its lane, or
+- Each fair lane has one turn in a round. A new step is ``1 / weight`` of a round after the last one of its lane, or
   after the current round if that is later. A lane with the weight 3 thus starts three steps in each round.
 
 Steps use the same types as nodes, so two fields have another meaning for them. `node` in `Asker` and `Waiter`
