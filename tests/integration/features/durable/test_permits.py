@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 
 import pytest
 
@@ -79,10 +80,12 @@ def test_the_place_outlasts_a_worker_that_is_killed_in_the_first_run(cluster, tm
     killed = start("-c", "1", "--", "worker_lease_s=2")
     first = jobs.deposit.delay("ledger", "outlasts")
     eventually(lambda: lines(tmp_path / "outlasts"), WAIT_S)
-    start()
     others = [jobs.deposit.delay("ledger") for _ in range(10)]
     kill_whole(killed)
+    time.sleep(3)  # the worker's own permits end with its lease
 
+    assert jobs.app.operations.limits.use("account", "ledger").running == 1
+    start()
     assert_no_overlap(jobs, tmp_path / "ledger", first, others)
 
 
