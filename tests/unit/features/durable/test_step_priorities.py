@@ -35,6 +35,21 @@ def test_an_urgent_task_gets_every_token_while_it_waits(sandbox, did, sync, back
     assert len(did) >= 7
 
 
+def test_a_task_gets_the_priority_of_the_call_that_waits_for_its_lock(sandbox, did, sync):
+    holder = sync.apply_async(("acme", 5), priority="low")
+    sandbox.advance(0.1)
+    others = [sync.delay(account, 30) for account in range(5)]
+    sandbox.advance(10)
+    assert did.count("acme") <= 2
+
+    urgent = sync.apply_async(("acme", 2), priority="high")
+    sandbox.advance(20)
+
+    assert holder.successful()
+    assert urgent.successful()
+    assert not any(other.ready() for other in others)
+
+
 def test_equally_urgent_tasks_all_get_on(sandbox, did, sync):
     results = [sync.apply_async((account, 3), priority="high") for account in range(4)]
     sync.apply_async(("backfill", 3), priority="low")
