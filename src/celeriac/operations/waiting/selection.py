@@ -72,8 +72,8 @@ class LaneSelection:
         """False if the names of some selected lanes also depend on the values of other parameters."""
         self.key = key
         self.fair_lanes = [name for name in self._names if name.startswith(FAIR)]
-        for task in connections.app._celeriac.load_tasks().values():
-            self._add_lanes_of_limits(task._celeriac.policy, key, self.fair_lanes)
+        for policy in connections.policies():
+            self._add_lanes_of_limits(policy, key, self.fair_lanes)
         self._kinds = {_kind_of(name) for name in self._names}
         """The selected names without their digests. Another lane of such a kind has another value of the same key."""
         self._endings = tuple(lane_within("", name) for name in self.fair_lanes)
@@ -170,8 +170,7 @@ def check_key_names(connections: Connections, text: str) -> None:
 
     Any other unknown name passes, because a call can bring a key of its own, and the app may lack some tasks.
     """
-    tasks = connections.app._celeriac.load_tasks().values()
-    known = {name for task in tasks for name in key_names(task._celeriac.policy)}
+    known = {name for policy in connections.policies() for name in key_names(policy)}
     for name in select_lanes(connections, text).key:
         if name not in known and (hint := did_you_mean(name, known)):
             raise NotFound("key", f"no task has a key named {name!r}{hint}")

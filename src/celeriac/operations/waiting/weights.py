@@ -78,7 +78,7 @@ def _fair_lane(connections: Connections, key: object) -> tuple[str, str]:
 def weight_warning(connections: Connections, key: str) -> str:
     """Return a warning if the app has the parameters of a key only in other options, or as a part of a longer key of `fair_by`."""
     names = set(select_lanes(connections, key).key)
-    policies = [task._celeriac.policy for task in connections.app._celeriac.load_tasks().values()]
+    policies = connections.policies()
     rules = [policy.lane for policy in policies if policy.lane is not None and not policy.lane.is_ordered]
 
     is_fair = any(names == set(rule.names) for rule in rules)
