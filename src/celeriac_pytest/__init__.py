@@ -1,7 +1,7 @@
 """The ``celeriac`` pytest plugin: fixtures for applications that use Celeriac.
 
 pytest loads every installed plugin at startup, also in projects that do not use it, and before coverage is measured.
-Importing any module of `celeriac` loads the whole client. This module is therefore outside that package and only
+The test tools of `celeriac` load the whole client. This module is therefore outside that package and only
 declares the fixtures; each imports its implementation from `celeriac.testing` when a test requests it.
 """
 

@@ -253,6 +253,7 @@ def test_plain_values_become_schedules_that_compare_and_pickle():
 def test_creating_a_crontab_needs_no_app_and_imports_little():
     program = """
 import sys, celeriac
+celeriac.Celeriac
 before = set(sys.modules)
 from celeriac.schedules import crontab
 crontab(minute=0, hour=3)
