@@ -134,13 +134,13 @@ class SlotTable:
         """Add a held success of a single-slot child, with its encoded result. Return False if there is no room."""
         offset = record * _WORDS
         held_records = self._words[offset + _HELD_RECORDS]
-        pieces = (len(result) + _PIECE_BYTES - 1) // _PIECE_BYTES
+        pieces = (len(result) + _PIECE_BYTES - 1) // _PIECE_BYTES if result else 0
         now_held_records = held_records + 1 + pieces
         if now_held_records > _SUCCESS_RECORDS:
             return False
 
         start = (record + _FIRST_SUCCESS_RECORD + held_records) * RECORD_BYTES
-        if result:
+        if pieces:
             cutter, layout = _layouts(pieces)
             cut_result = cutter.unpack(result.ljust(cutter.size))
             layout.pack_into(self._memory, start, seq, runtime_s, len(result), *cut_result)
