@@ -23,6 +23,10 @@ end
 -- Return the first entry of a lane. If it has sublanes, return the oldest of their first entries, for the lane's age.
 local function first_of(name)
   local first = redis.call('ZRANGEBYLEX', index, '[' .. name .. ' ', '+', 'LIMIT', 0, 1)[1]
+  if not first then -- its messages are all in the queue's list
+    return nil
+  end
+
   local lane = string.sub(first, 1, -18)
   local entry = redis.call('HEXISTS', own .. 'lanes-visits:' .. queue, lane) == 1 and first
   for _ = 1, entry and SUBLANES_READ_MAX or 0 do
