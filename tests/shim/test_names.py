@@ -104,6 +104,7 @@ print(*(concurrency.get_implementation(name).runs_in for name in names), Autosca
 def test_importing_it_loads_neither_kombu_nor_anything_else_that_celeriac_does_not():
     program = """
 import sys, celeriac
+celeriac.Celeriac
 before = set(sys.modules)
 import celery
 print(*sorted(name for name in set(sys.modules) - before if not name.startswith(("celery", "celeriac"))))

@@ -7,11 +7,11 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 from msgspec import Struct
 
+import celeriac
 from celeriac._core.model.advice.shell import quote
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.marks.internal_tasks import BUILT_IN_PREFIXES
@@ -22,9 +22,6 @@ from celeriac.cli import commands
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.find_app import AppNotFound, cwd_in_path, find_app, user_traceback
 from celeriac.cli.user_options import apply_user_options
-
-if TYPE_CHECKING:
-    from celeriac.app.base import Celeriac
 
 _USEFUL_WITHOUT_STORE = frozenset({"worker", "shell", "migrate", "graph", "report", "upgrade"})
 """Commands that may run with neither an app nor an existing store. A worker can get its tasks from ``--include``."""
@@ -42,7 +39,7 @@ class Invocation(Struct, frozen=True):
     quiet: bool = False
     color: bool | None = None
     """False to disable colour; None to use it on a terminal."""
-    app: Celeriac | None = None
+    app: celeriac.Celeriac | None = None
     """An app handed in by a program that runs the command line itself."""
     workdir: str = ""
     """The working directory before the app was imported, which may change it. Empty for an app that was handed in."""
@@ -53,7 +50,7 @@ class Invocation(Struct, frozen=True):
         return bool(self.app_path) or self.app is not None
 
 
-def load_app(invocation: Invocation) -> Celeriac:
+def load_app(invocation: Invocation) -> celeriac.Celeriac:
     """Return the app as `import_app` does, after passing it the values of its own command-line options."""
     app = import_app(invocation)
     if invocation.loader and not hasattr(app, "loader_cls"):  # only the compatibility package's apps have loaders
@@ -63,7 +60,7 @@ def load_app(invocation: Invocation) -> Celeriac:
 
 
 @contextmanager
-def using_app(invocation: Invocation) -> Iterator[Celeriac]:
+def using_app(invocation: Invocation) -> Iterator[celeriac.Celeriac]:
     """Load the app, and close it after the block. In the block, its task modules are found in the working directory."""
     with closing(load_app(invocation)) as app, cwd_in_path():
         yield app
@@ -77,16 +74,16 @@ def is_app_imported(invocation: Invocation) -> bool:
     return invocation.app is not None or invocation.app_path.partition(":")[0] in sys.modules
 
 
-def import_app(invocation: Invocation) -> Celeriac:
+def import_app(invocation: Invocation) -> celeriac.Celeriac:
     """Load the app given by ``-A`` and make it current. Without ``-A``, use the default app and print a notice."""
     ctx = click.get_current_context(silent=True)
-    loaded: dict[str, Celeriac] = {} if ctx is None else ctx.meta.setdefault("celeriac.apps", {})
+    loaded: dict[str, celeriac.Celeriac] = {} if ctx is None else ctx.meta.setdefault("celeriac.apps", {})
     if invocation.app_path not in loaded:
         loaded[invocation.app_path] = _import_app(invocation)
     return loaded[invocation.app_path]
 
 
-def _import_app(invocation: Invocation) -> Celeriac:
+def _import_app(invocation: Invocation) -> celeriac.Celeriac:
     if invocation.app is not None:
         return invocation.app
     if not invocation.app_path:
@@ -103,7 +100,7 @@ def _import_app(invocation: Invocation) -> Celeriac:
     return app
 
 
-def _read_settings(app: Celeriac, config: str = "") -> None:
+def _read_settings(app: celeriac.Celeriac, config: str = "") -> None:
     """Load the app's configuration now, so that errors are reported before the command does anything."""
     try:
         with cwd_in_path():
@@ -124,8 +121,8 @@ def _read_settings(app: Celeriac, config: str = "") -> None:
         ) from exc
 
 
-def _default_app(invocation: Invocation) -> Celeriac:
-    app: Celeriac = get_current_app()
+def _default_app(invocation: Invocation) -> celeriac.Celeriac:
+    app: celeriac.Celeriac = get_current_app()
     # `is_fallback` marks an app that Celeriac has created because the program has none, and sending a task with such an
     # app is refused. The command line has its own rules for that case, below.
     app._celeriac.is_fallback = False
@@ -162,7 +159,7 @@ def _needs_store() -> bool:
     return command in built_in - _USEFUL_WITHOUT_STORE
 
 
-def load_tasks(app: Celeriac) -> list[str]:
+def load_tasks(app: celeriac.Celeriac) -> list[str]:
     """Import the app's task modules and return the names of the user's tasks."""
     try:
         registry = app._celeriac.load_tasks()
