@@ -131,6 +131,9 @@ class _ChordSizes:
                 later_bytes += self._encoded_bytes(steps[at], _first_task(steps[first]))
 
     def _check_chord(self, chord: Chord, later_bytes: int) -> None:
+        # First, so that bodies that are nested too deeply are refused before each of them has been encoded.
+        self.check(chord.body, later_bytes)
+
         copy_bytes = self._encoded_bytes(chord.body, _first_task(chord.header)) + later_bytes
         width = _width_of(chord.header)
 
@@ -145,7 +148,6 @@ class _ChordSizes:
             )
 
         self.check(chord.header, copy_bytes)
-        self.check(chord.body, later_bytes)
 
     def _encoded_bytes(self, part: Expression, carrier: Leaf) -> int:
         """Return the size of a part in the message of `carrier`."""
