@@ -58,7 +58,9 @@ def clock_off_by(sandbox, offset_s):
 
 
 def from_stranger(task, revision):
-    call = Call(id=str(uuid4()), task=task.name, queue="celery", args=[revision])
+    # While a sandbox's clock stands still, only ids order events. One random id in 150 would sort before all of ours.
+    task_id = "f" + str(uuid4())[1:]
+    call = Call(id=task_id, task=task.name, queue="celery", args=[revision])
     task.app._celeriac.producer.broker().publish([encode_call(call, JSON, 2)])
     return task.app.AsyncResult(call.id)
 
