@@ -69,7 +69,7 @@ class _PurgeOptions(Struct, frozen=True):
 @pass_group("options", _PurgeOptions)
 @click.pass_obj
 def purge(invocation: Invocation, /, options: _PurgeOptions) -> int:
-    """Delete all ready and delayed messages from the queues. This cannot be undone."""
+    """Delete all ready, blocked and delayed messages from the queues. This cannot be undone."""
     app = load_app(invocation)
     if options.everything:
         if options.force or options.queues is not None or options.exclude_queues is not None:
