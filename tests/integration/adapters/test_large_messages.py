@@ -52,7 +52,8 @@ def test_a_claim_stops_at_large_messages_behind_small_ones(broker, delay_s):
     claimed = []
 
     def has_claimed_all():
-        deliveries = broker.take(["q"], 500, 0.1)
+        # The bound is that of one request. A call that waits may return the replies to two.
+        deliveries = broker.take(["q"], 500, 0)
         assert body_bytes(deliveries) <= READ_MAX
         broker.settle([Settlement(each.receipt, Ack()) for each in deliveries])
         claimed.extend(ids_of(deliveries))
