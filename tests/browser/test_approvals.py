@@ -77,7 +77,7 @@ def test_after_select_all_no_button_acts_on_the_unchecked_chord(orders, shop, pa
     page.get_by_role("button", name="Retry the failed ones").click()
     expect(dialog.locator("h2")).to_have_text("Retries 1 workflow")
     dialog.get_by_text("Left out: 1").click()
-    expect(dialog.locator(".left-out")).to_contain_text("its row is not checked")
+    expect(dialog.locator(".left-out")).to_contain_text("Select all has not checked its row")
     confirm(page, "Retry")
     eventually(lambda: delivery.state == "SUCCESS", WAIT_S)
     await_failures(shop, 1)

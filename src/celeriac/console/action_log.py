@@ -11,6 +11,7 @@ from msgspec.structs import asdict
 from celeriac._core.model.calls.hidden import MASK
 from celeriac.console.access import Grant
 from celeriac.operations import Operations
+from celeriac.operations.bulk import selection_in
 
 _LEFT_OUT = frozenset({"args_json", "kwargs_json", "value_json", "page"})
 """The arguments of a task and the value of an event may be secret, whatever their names are."""
@@ -49,8 +50,7 @@ def log_action(
     for name, value in given.items():
         if isinstance(value, Struct):  # a filter
             given[name] = {field: each for field, each in asdict(value).items() if each is not None}
-    if unchecked := given.get("page", {}).get("unchecked"):
-        given["unchecked"] = sorted(unchecked)
+    given |= selection_in(given.get("page", {}))
     shown = masked_request(operations, path, given, is_refused=status >= 400)
 
     if status >= 400:

@@ -33,6 +33,8 @@ class BulkPage(Struct, frozen=True, forbid_unknown_fields=True):
     left_out_max: _RowCount = _SHOWN_MAX
     unchecked: Annotated[frozenset[str], Meta(max_length=_UNCHECKED_MAX)] = frozenset()
     """The ids of the rows that were unchecked after "Select all". An action on a filter spares them."""
+    is_select_all: bool = False
+    """Whether "Select all" was pressed. A retry then leaves out the workflows that were only found by a task."""
 
 
 def answer_bulk(action: BulkAction, page: BulkPage | None) -> dict[str, Any]:
@@ -40,6 +42,13 @@ def answer_bulk(action: BulkAction, page: BulkPage | None) -> dict[str, Any]:
     if page is None:
         report = action.run()
         return {"count": report.count} | ({"skipped": report.skipped} if report.skipped else {})
+
     start = page.cursor or action.start()
-    bounded = action.within(Bounds(page.planned, page.rows_max, page.left_out_max, page.unchecked))
-    return {**asdict(bounded.run_page(start, dry_run=page.dry_run)), "start": start}
+    bounds = Bounds(
+        planned=page.planned,
+        rows_max=page.rows_max,
+        left_out_max=page.left_out_max,
+        unchecked=page.unchecked,
+        is_select_all=page.is_select_all,
+    )
+    return {**asdict(action.within(bounds).run_page(start, dry_run=page.dry_run)), "start": start}

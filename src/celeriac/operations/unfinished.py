@@ -25,7 +25,7 @@ from celeriac._core.model.calls.hidden import MASK
 from celeriac._core.model.errors import CeleriacError, NoStateStore, RightMissing
 from celeriac._core.runtime.unreadable import decode_or_warn
 from celeriac._core.runtime.updates import Write, update_key
-from celeriac.operations.bulk import digest_of
+from celeriac.operations.bulk import digest_of, selection_in
 
 log = logging.getLogger("celeriac.operations")
 
@@ -43,7 +43,7 @@ class UnfinishedAction(Struct, frozen=True):
     path: str
     """The path of the console's endpoint that carries it out."""
     body: dict[str, Any]
-    """The request that repeats it, without hidden values. Of its page, it has only ``unchecked``."""
+    """The request that repeats it, without hidden values. Of its page, it has only what `selection_in` returns."""
     user: str
     count: int
     """How many tasks it has changed."""
@@ -73,9 +73,8 @@ def note_page(app: AppLike, path: str, params: Struct, user: str, answer: Mappin
         mask: Removes the hidden values from a request.
     """
     body = msgspec.to_builtins(params)
-    # A repetition must spare the same rows.
-    if unchecked := body.pop("page").get("unchecked"):
-        body["unchecked"] = sorted(unchecked)
+    page = body.pop("page")
+    body |= selection_in(page)  # a repetition must spare the same rows
     action_id = digest_of(path + msgspec.json.encode(body).decode())
 
     def change(actions: _Actions) -> None:

@@ -21,6 +21,7 @@ from celeriac.console import console_app
 from celeriac.operations import WorkflowFilter
 from celeriac.testing import start_worker
 from support.console import runs_of, serving
+from support.deploy import await_failures
 from support.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.slow
@@ -230,6 +231,35 @@ def test_an_action_on_all_that_match_spares_an_unchecked_row(app, console, caplo
     assert f"'unchecked': ['{spared}']" in caplog.text
     assert app.AsyncResult(spared).state != "REVOKED"
     assert spared in planned_ids()
+
+
+def test_a_retry_after_select_all_leaves_out_the_workflows_that_were_found_by_a_task(app, console, caplog):
+    caplog.set_level(logging.INFO, "celeriac.console")
+    echo = app.tasks["echo"].si
+    charge = app.task(name="charge", shared=False)(lambda tenant: 1 / 0).si
+    own_id = (charge("acme") | echo()).delay().id
+    chord_id = chord([charge("acme"), echo()], echo()).delay().id
+    with start_worker(app, perform_ping_check=False):
+        await_failures(app, 2)
+
+    def retry(**page) -> dict:
+        return post(console, "workflows/retry", match={"state": "failed", "search": "tenant=acme"}, page=page)
+
+    assert {row["id"] for row in retry(dry_run=True)["rows"]} == {own_id, chord_id}
+
+    # The request names no row, because the browser has not seen those of later pages.
+    plan = retry(dry_run=True, is_select_all=True)
+    (left_out,) = plan["left_out_rows"]
+    assert ([row["id"] for row in plan["rows"]], left_out["id"], left_out["nearness"]) == (
+        [own_id],
+        chord_id,
+        "matches",
+    )
+    assert left_out["effect"].startswith("it was found by charge(tenant='acme'), so Select all has not checked its row")
+
+    assert retry(is_select_all=True)["count"] == 1
+    assert [row.id for row in app.operations.workflows.list(WorkflowFilter(state="failed")).workflows] == [chord_id]
+    assert "'is_select_all': True" in caplog.text
 
 
 def test_a_cancellation_of_all_running_tasks_spares_an_unchecked_row(app, console):

@@ -29,11 +29,11 @@ function counted(report, options) {
 }
 
 /** Request the pages that carry out `plan`, or that make one if it is null, until `onPage` returns false. Return their sum. */
-async function requestPages({ path, body: { unchecked, ...body } }, plan, onPage) {
+async function requestPages({ path, body: { unchecked, is_select_all: isSelectAll, ...body } }, plan, onPage) {
   let total = { ...EMPTY_REPORT, cursor: plan?.start ?? null };
   do {
     const bounds = plan ? { planned: plan.planned, rows_max: 0, left_out_max: 0 } : { dry_run: true, ...roomIn(total) };
-    total = addReports(total, await post(path, { ...body, page: { cursor: total.cursor, unchecked, ...bounds } }));
+    total = addReports(total, await post(path, { ...body, page: { cursor: total.cursor, unchecked, is_select_all: isSelectAll, ...bounds } }));
   } while (onPage(total) && total.cursor);
   return total;
 }
@@ -165,9 +165,10 @@ export const unfinishedNotices = (page) =>
     const [subject, name] = path.split("/");
     const [verb, done] = WORDS[name] ?? [name, "Changed"];
     const noun = subject === "workflows" ? "workflow" : "task";
-    const { match, ids, unchecked, ...rest } = body;
+    const { match, ids, unchecked, is_select_all: isSelectAll, ...rest } = body;
     const filter = Object.entries({ ...rest, ...match }).filter(([, value]) => value !== null).map(([key, value]) => `${key}: ${value}`);
     if (unchecked) filter.push(`except ${count(unchecked.length, "unchecked row")}`);
+    if (isSelectAll) filter.push("except those that were found by a task");
     const what = `${verb.toLowerCase()} ${SUBJECTS[subject] ?? subject}${filter.length ? ` (${filter.join(", ")})` : ""}`;
     const consequence = `This repeats the action: ${what}. It includes matching ${noun}s that have arrived since.`;
     return h(

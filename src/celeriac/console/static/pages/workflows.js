@@ -117,7 +117,7 @@ function listButtons(page, rows, which) {
   return [retryMatchingButton(page, match, which), cancelWorkflowsButton(page, { match, ...exceptUnchecked(page) }, which)];
 }
 
-/** Unlike a cancellation, a retry by filter takes rows that were found by a task. After "Select all", it has to spare those too. */
+/** A retry by filter can take rows that were found by a task. "Select all" checks none of those, so the request says that it was pressed. */
 function retryMatchingButton(page, match, which) {
   const { workflows: rows, cursor } = page.data.list;
   const isFailedTab = match.state === "failed";
@@ -125,10 +125,9 @@ function retryMatchingButton(page, match, which) {
   const hasFailed = isWholeSelection ? checkedRows(page, rows).some((row) => row.can_retry) : isFailedTab || rows.some((row) => row.can_retry);
   if (!hasFailed) return null;
 
-  const passedOver = passedOverRows(page, rows).filter((row) => FAILED_STATES.includes(row.state));
-  const unchecked = [...(exceptUnchecked(page).unchecked ?? []), ...passedOver.map(({ id }) => id)];
+  const selection = isAllSelected(page) && { is_select_all: true, ...exceptUnchecked(page) };
   const failedOnes = isFailedTab ? which : which.replace(/all|\d+ selected/, (some) => (some === "all" ? "all failed" : "the failed ones"));
-  return retryWorkflowsButton(page, { match: { ...match, state: "failed" }, ...(unchecked.length > 0 && { unchecked }) }, failedOnes);
+  return retryWorkflowsButton(page, { match: { ...match, state: "failed" }, ...selection }, failedOnes);
 }
 
 function passedOverNote(page, rows) {
