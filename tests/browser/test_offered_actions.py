@@ -50,7 +50,7 @@ def test_a_charged_order_whose_failure_was_deleted_is_retried_on_its_page(orders
     page.goto("#/workflows")
     expect(page.locator("tbody button")).to_have_text(["Retry", "Cancel"])
     page.locator("tbody a.name").click()
-    expect(buttons).to_have_text(["Retry", "Send event", "Cancel"])
+    expect(buttons).to_have_text(["Retry", "Cancel", "Send event"])
     expect(page.locator(".advice")).to_contain_text("The steps and tasks that have succeeded are not repeated.")
 
     broken.unlink()

@@ -158,6 +158,8 @@ class Cell:
             is_canvas and not has_history and (state == "RUNNING" or (self.kind, state) == ("group", "SUCCESS"))
         )
         assert details.state == timeline.task.state == ("PENDING" if is_unknown else state)
+        if self.id in rows:
+            assert (rows[self.id].offers, rows[self.id].recipient_id) == (timeline.offers, timeline.recipient_id)
         assert why.kind == details.why.kind
         assert not bare_ids_in(why.sentence)
         assert (timeline.failure is not None) == (state in FAILED)

@@ -17,9 +17,9 @@ as an example. Users import the types of arguments and results from this module.
 - `gateway/` has what the HTTP gateway keeps in the stores.
 
 The modules beside them are shared. `connections.py` opens the servers, `messages.py` describes a message,
-`task_state.py` decides the state of a task, and `state_words.py` has the word for each state. `bulk.py` divides an
-action on many tasks into pages, and `unfinished.py` remembers those that were stopped halfway. `undos.py` says what
-a durable task owes, and what an action would do to that.
+`task_state.py` decides the state of a task, `state_words.py` has the word for each state, and `standing.py` decides what
+can be done with it. `bulk.py` divides an action on many tasks into pages, and `unfinished.py` remembers those that were
+stopped halfway. `undos.py` says what a durable task owes, and what an action would do to that.
 
 Several of these packages, the command line and the console use the following terms:
 

@@ -188,8 +188,6 @@ def test_the_commands_and_the_console_show_the_same_workflows_and_runs(tmp_path,
         served = client.get("/api/workflows", params={"limit": 2}).json()
         for row in (*printed["workflows"], *served["workflows"]):  # the console adds a percentage
             row["progress"] = (row["progress"]["done"], row["progress"]["total"])
-        for row in served["workflows"]:  # only the console has buttons
-            del row["offers"]
         assert printed == served
         rest = json.loads(run("workflows", "--json", "--cursor", page["cursor"])[0])
         assert sorted(each["id"] for each in page["workflows"] + rest["workflows"]) == sorted(end.id for end in ends)

@@ -317,6 +317,48 @@ def test_a_canvas_whose_step_has_given_up_can_be_cancelled(shop):
 # ---------------------------------------------------------------- retries that cannot help
 
 
+@pytest.mark.parametrize(
+    ("shape", "offers"),
+    [
+        ("failed", ["retry", "cancel"]),
+        ("given up", ["delete"]),
+        ("timed out", ["retry_from_step", "cancel"]),
+        ("gone on after a timeout", ["cancel"]),
+        ("first step has given up", ["cancel"]),
+        ("only failed member has timed out", ["cancel"]),
+        ("one of two failed members has timed out", ["retry", "cancel"]),
+        ("member awaits an event", ["send_event", "cancel"]),
+    ],
+)
+def test_a_row_and_its_timeline_offer_the_same_actions(shop, shape, offers):
+    @shop.define
+    def impatient(goes_on=False):
+        try:
+            durable.wait_for("approval", timeout=1)
+        except durable.WaitTimeout:
+            if goes_on:
+                shop.step("release")
+            raise
+
+    signatures = {
+        "failed": shop.order.si(),
+        "given up": shop.order.si("error"),
+        "timed out": impatient.si(),
+        "gone on after a timeout": impatient.si(goes_on=True),
+        "first step has given up": shop.order.si("error") | shop.refund.si(""),
+        "only failed member has timed out": group(impatient.si(), shop.refund.si("")),
+        "one of two failed members has timed out": group(impatient.si(), shop.order.si()),
+        "member awaits an event": shop.calls.s(shop.order.si("wait")),
+    }
+    task_id = shop.start(signatures[shape], "ship")
+
+    (row,) = shop.operations.workflows.list().workflows
+    timeline = shop.operations.timelines.read(task_id)
+    assert (row.id, row.offers, timeline.offers) == (task_id, offers, offers)
+    assert (row.recipient_id, row.can_retry) == (timeline.recipient_id, "retry" in offers)
+    assert timeline.action in {None, *offers}
+
+
 @pytest.mark.parametrize("depth", [0, 1, 2])
 def test_an_error_that_a_handler_has_made_final_is_retried_from_its_step(shop, depth):
     signature = shop.alerts.s()

@@ -11,7 +11,6 @@ from celeriac.console.as_data import LISTED_CHARS_MAX, progress_to_dict
 from celeriac.console.bulk import BulkPage, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
-from celeriac.console.offers import offers_for_row
 from celeriac.operations import InvalidArgument, WorkflowCount, WorkflowFilter, WorkflowGraph, WorkflowSummary
 from celeriac.operations.workflows.model import WorkflowTab
 
@@ -73,7 +72,6 @@ def _workflow_to_dict(workflow: WorkflowSummary) -> dict[str, Any]:
         "arguments": workflow.arguments and workflow.arguments[:LISTED_CHARS_MAX],
         "progress": progress_to_dict(workflow.progress),
         "error": error,
-        "offers": offers_for_row(workflow),
     }
 
 

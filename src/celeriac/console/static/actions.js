@@ -126,8 +126,8 @@ function eventFields(page, id, events) {
 }
 
 /** The form for an event, which proposes the first of `events`. Each opening has its own key, so it sends one event however often it is submitted, or corrects a refused one. */
-export const sendEventButton = (page, id, events) =>
-  formAction(page, "Send event", {
+export const sendEventButton = (page, id, events, label = "Send event") =>
+  formAction(page, label, {
     title: "Send an event",
     fields: () => eventFields(page, id, events),
     path: "task/notify",

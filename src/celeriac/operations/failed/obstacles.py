@@ -120,14 +120,25 @@ def find_obstacle(stored: StoredJournal, depth: int = 0) -> Obstacle | None:
 
     if key := failure.timed_out_key:
         cause = f"{subject} has timed out at {key!r}, and waiting again may repeat late work or accept a late event"
-        return _from_step(stored, key, cause, "to do so all the same")
+        return replace(_from_step(stored, key, cause, "to do so all the same"), has_gone_on=_has_gone_on(stored, key))
     if key := failure.final_key:
         cause = f"{subject} has made further calls after the error of {key!r}, so a replay would raise that error again"
         alternative = (
             "cancel it to run its undos or, " if stored.journal.has_blocks and not depth and owes_undos(stored) else ""
         )
-        return replace(_from_step(stored, key, cause, f"{alternative}to repeat that step"), has_gone_on=True)
+        obstacle = _from_step(stored, key, cause, f"{alternative}to repeat that step")
+        return replace(obstacle, has_gone_on=_has_gone_on(stored, key))
     return _obstacle_of_members(stored, depth) if depth < _NESTING_MAX else None
+
+
+def _has_gone_on(stored: StoredJournal, key: str) -> bool:
+    """Return whether the body has made a call after the one with this key. An undo is no such call."""
+    with suppress(JournalLost):  # the retry from the step reports the loss
+        if key not in stored.steps and key not in stored.journal.open_steps:
+            stored.read_pages()
+
+    keys = [*stored.steps, *stored.journal.open_steps]
+    return key not in keys or any(map(is_on_path, keys[keys.index(key) + 1 :]))
 
 
 def _obstacle_of_members(stored: StoredJournal, depth: int) -> Obstacle | None:

@@ -8,6 +8,7 @@ from typing import Literal
 from msgspec import Struct
 
 from celeriac._core.model.runs.inspection import StackFrame
+from celeriac.operations.standing import Offer
 from celeriac.operations.tasks.details import TaskDetails
 
 RowKind = Literal[
@@ -157,6 +158,12 @@ class Timeline(Struct, frozen=True, kw_only=True):
     """The one thing that an operator would most likely do now, or None if no action fits."""
     kept_ids: Sequence[str]
     """The kept failures to retry or delete: the task's own, or else those of the failed steps of its workflow."""
+    offers: Sequence[Offer] = ()
+    """The actions that are possible on the whole workflow, which its row in the list has too."""
+    recipient_id: str | None = None
+    """The task that waits for an event: this one, a task that it has called, or the present step of its canvas."""
+    events: Sequence[str] = ()
+    """The names of the events for which that task waits."""
     undos: Undos = Undos()
     notes: Sequence[str]
     """Sentences that say what is missing and why, and what has become of a cancellation."""

@@ -11,7 +11,7 @@ from celeriac._client.hidden import hides_any
 from celeriac._core.model.errors import CeleriacError, InvalidArgument
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 from celeriac._core.model.message import CONFLICT_PREFIX
-from celeriac._core.model.states import FAILURE, IGNORED, READY_STATES, REVOKED, SUCCESS
+from celeriac._core.model.states import FAILURE, IGNORED, PENDING, READY_STATES, SUCCESS
 from celeriac._core.monitoring.shown_calls import ShownCall, read_map
 from celeriac._features.durable.journals.store import StoredJournal, find_stored
 from celeriac._features.durable.journals.views import HIDDEN_TEXT, JournalView, find_journal
@@ -19,6 +19,8 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.failed.failures import FailureOperations
 from celeriac.operations.failed.obstacles import find_obstacle, steps_to_retry_from
 from celeriac.operations.failed.selection import DeadTask
+from celeriac.operations.messages import canvas_position_of
+from celeriac.operations.standing import Standing, StandingReader, Subject
 from celeriac.operations.state_words import DEAD, PARKED, count_states
 from celeriac.operations.task_state import FAILED_STATES
 from celeriac.operations.tasks.details import TaskDetails, TaskOperations
@@ -35,6 +37,7 @@ from celeriac.operations.undos import (
     why_not_revoked,
 )
 from celeriac.operations.workflows.canvases import Canvases
+from celeriac.operations.workflows.durable_steps import stands_for_canvas
 from celeriac.operations.workflows.graph import FailedStep
 
 MEMBERS_DEFAULT = 10
@@ -135,6 +138,10 @@ class TimelineOperations:
 
         is_kept = letter is not None or task.state in {DEAD, PARKED}
         kept_ids = [task.id] if is_kept else [step.id for step in failed_steps if step.can_retry]
+        subject = self._subject_of(task, kept_ids)
+        standing = StandingReader(self._connections.app, [subject]).read(subject)
+        recipient_id, wait = standing.event_wait or (None, None)
+
         return Timeline(
             task=task,
             rows=[*map(self._member_row, failed_members), *own_rows],
@@ -142,7 +149,10 @@ class TimelineOperations:
             ended_at=ended_at,
             failure=failure,
             retrying=None if task.state in _ENDED_STATES else self._retries.retry_for(task),
-            action=self._action_for(task, stored, failure, kept_ids),
+            action=_action_for(task, standing, failure, kept_ids),
+            offers=standing.offers,
+            recipient_id=recipient_id,
+            events=() if wait is None else wait.events,
             undos=_undos_of(stored, journal),
             kept_ids=kept_ids,
             notes=list(self._notes_on(task, stored)),
@@ -273,33 +283,36 @@ class TimelineOperations:
             member.ended_at = member.ended_at or step.failed_at
         return members
 
-    # The suggested action and the notes
+    # The actions and the notes
 
-    def _action_for(
-        self, task: TaskDetails, stored: StoredJournal | None, failure: Failure | None, kept_ids: Sequence[str]
-    ) -> Action | None:
-        if task.state == REVOKED and failure is None:
-            return None
-        if kept_ids:
-            return _retry_action(failure, is_own_failure=task.id in kept_ids)
-        # Nothing but a retry runs these undos, and the journal can resume the task after its kept failure is gone.
-        if stored is not None and stored.journal.has_failed_undo:
-            return _retry_action(failure, is_own_failure=True)
-        # The same holds for any other failure. After a retry, the journal shows it until the task runs.
-        if stored is not None and stored.journal.awaits_own_retry and task.state in FAILED_STATES:
-            return _retry_action(failure, is_own_failure=True)
+    def _subject_of(self, task: TaskDetails, kept_ids: Sequence[str]) -> Subject:
+        subject = Subject(
+            id=task.id,
+            name=task.name or "",
+            state=None if self._is_untraced(task) else task.state,
+            is_canvas=task.canvas_name is not None or (task.id in kept_ids and self._ends_canvas(task.id)),
+            kept_ids=kept_ids,
+        )
 
-        is_unknown = task.why.kind == "not_found" and self._connections.broker().facts.admin_sees_all
-        if task.state in _ENDED_STATES or task.why.kind in {"finished", "group"} or is_unknown:
-            return None
+        record = None if task.canvas_name is None else self._canvases.open_record(task.id)
+        if record is None:
+            return subject
+        step_id = record.last_id if stands_for_canvas(record.last_id, record) else ""
+        return replace(subject, step_id=step_id, is_revoked=bool(self._canvases.revoked_among([record])))
 
-        journal = task.journal
-        if journal is None:
-            return "terminate" if task.why.kind == "running" else "cancel"
-        if journal.ending:  # only its undos are left
-            return None
-        waits_for_event = journal.wait is not None and bool(journal.wait.events)
-        return "send_event" if waits_for_event else "cancel"
+    def _is_untraced(self, task: TaskDetails) -> bool:
+        """Return whether nothing shows that a task is under way, although it is not known to have ended."""
+        if task.state in _ENDED_STATES:
+            return False
+        if task.why.kind == "not_found":
+            return self._connections.broker().facts.admin_sees_all
+        return task.why.kind in {"finished", "group"} and task.state == PENDING
+
+    def _ends_canvas(self, task_id: str) -> bool:
+        """Return whether the list of workflows has the canvas of a kept failure under the id of that task."""
+        letter = self._connections.letter(task_id)
+        position = None if letter is None else canvas_position_of(self._connections.app, letter.message)
+        return position is not None and position.end_id in {"", task_id}
 
     def _has_outrun_cancellation(self, task: TaskDetails, stored: StoredJournal | None) -> bool:
         """Return whether a task or a canvas was revoked, and has got to its end all the same."""
@@ -391,6 +404,23 @@ def _with_obstacle(failure: Failure, stored: StoredJournal | None, task_id: str)
         retry_task_id=obstacle.task_id,
         retry_step=obstacle.step,
     )
+
+
+def _action_for(
+    task: TaskDetails, standing: Standing, failure: Failure | None, kept_ids: Sequence[str]
+) -> Action | None:
+    """Return the action to propose."""
+    if standing.is_resumable:
+        return _retry_action(failure, is_own_failure=task.id in kept_ids or not kept_ids)
+
+    journal = task.journal
+    if journal is None and task.why.kind == "running":
+        return "terminate"
+    if "cancel" not in standing.offers or task.state in _ENDED_STATES or task.why.kind == "group":
+        return None
+
+    waits_for_event = journal is not None and journal.wait is not None and bool(journal.wait.events)
+    return "send_event" if waits_for_event else "cancel"
 
 
 def _retry_action(failure: Failure | None, *, is_own_failure: bool) -> Action | None:

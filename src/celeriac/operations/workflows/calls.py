@@ -21,7 +21,7 @@ _CALLERS_MAX = 10
 """How many durable tasks are followed in search of a member that is being retried, or that waits for an event."""
 _SAMPLED_MEMBERS_MAX = 20
 _SAMPLED_LEVELS_MAX = 3
-"""The bounds of `first_event_wait`, which a list calls for each row. Each level costs one request."""
+"""The bounds of `find_event_wait`, which a list calls for each row. Each level costs one request."""
 
 
 class RetriedMember(Struct, frozen=True):
@@ -111,23 +111,40 @@ def members_awaiting(app: AppLike, journal: Journal, event: str) -> dict[str, Jo
     return {}
 
 
-def first_event_wait(app: AppLike, member_ids: Sequence[str]) -> tuple[str, Wait] | None:
-    """Return the id and the wait of a task that awaits an event, among the first of some members and of theirs."""
+def find_event_wait(
+    app: AppLike, task_id: str, journal: Journal, member_ids: Sequence[str] | None
+) -> tuple[str, Wait] | None:
+    """Return the id and the wait of a task that awaits an event: a durable task, or one of the first members below it.
+
+    `member_ids` are the task's unfinished members, if the caller has read them already.
+    """
     now = app._celeriac.times.wall()
+    if (own_wait := _event_wait_of(journal, now)) is not None:
+        return task_id, own_wait
+
+    own_call = awaited_call(journal)
+    if own_call is None or journal.is_cancelled:
+        return None
+    if member_ids is None:
+        member_ids = unfinished_members(app, own_call)
 
     for _ in range(_SAMPLED_LEVELS_MAX):
         if not member_ids:
             break
 
         members = begun_journals(app, member_ids[:_SAMPLED_MEMBERS_MAX])
-        for task_id, journal in members.items():
-            wait = journal.wait
-            if wait is not None and wait.events and delay_s(journal, wait, now) > 0:
-                return task_id, wait
+        for member_id, member in members.items():
+            if (wait := _event_wait_of(member, now)) is not None:
+                return member_id, wait
 
         calls = filter(None, map(awaited_call, members.values()))
-        member_ids = [task_id for call in calls for task_id in call.task_ids[:_SAMPLED_MEMBERS_MAX]]
+        member_ids = [each for call in calls for each in call.task_ids[:_SAMPLED_MEMBERS_MAX]]
     return None
+
+
+def _event_wait_of(journal: Journal, now: float) -> Wait | None:
+    wait = journal.wait
+    return wait if wait is not None and wait.events and delay_s(journal, wait, now) > 0 else None
 
 
 class Callers:

@@ -155,7 +155,6 @@ def _with_row(candidate: Candidate, stored: StoredJournal, query: WorkflowQuery)
         ended_at=failure.at,
         error=workflow_error(query, describe_failure(stored), failure.summary, stored.task_id, call=""),
         is_cancelled=journal.is_cancelled,
-        can_retry=journal.awaits_own_retry,
     )
     match = query.compare(row, [journal.task, failure.message.task], failure.message)
     if match is Match.YES:

@@ -10,6 +10,7 @@ from msgspec import Struct
 from celeriac._core.model.runs.progress import Progress
 from celeriac._core.monitoring.search import Match
 from celeriac._features.durable.rules.records import Journal
+from celeriac.operations.standing import Offer
 
 WorkflowTab = Literal["failed", "running", "suspended", "succeeded", "cancelled"]
 """The states by which workflows can be selected. A parked durable task is among the running ones."""
@@ -90,11 +91,13 @@ class WorkflowSummary(Struct, frozen=True, kw_only=True):
     found_by_id: str = ""
     """The id of that task, if it is known."""
     can_retry: bool = False
-    """Whether a failure of it is kept or it owes undos, and it has not given up."""
+    """Whether a failure of it is kept or its journal can resume it, and a plain retry would not fail again."""
     retry_step: str = ""
     """The step from which a retry is proposed if a plain one would fail again, as after a timeout."""
     retry_task_id: str = ""
     """The task that has this step. It differs from `id` if a called task has timed out."""
+    offers: Sequence[Offer] = ()
+    """The actions that are possible now, as in `Timeline.offers`."""
 
     @property
     def title(self) -> str:
@@ -143,5 +146,7 @@ class Candidate(Struct, frozen=True):
     """That of an open durable task."""
     durable_id: str = ""
     """For a canvas, the step whose undos its row has, if that step is durable."""
+    kept_ids: Sequence[str] = ()
+    """The kept failures of its workflow that the source has read together with this one."""
     may_have_arguments: bool = False
     """Whether it belongs into `WorkflowPage.unknown_ids`, unless it matches."""

@@ -15,10 +15,9 @@ from celeriac._features.durable.journals.store import StoredJournal
 from celeriac._features.durable.rules.entries import sent_calls
 from celeriac._features.durable.rules.records import Journal, SentCall
 from celeriac.operations.connections import Connections
-from celeriac.operations.failed.obstacles import find_obstacle
 from celeriac.operations.tasks.result_text import result_text
-from celeriac.operations.undos import name_done_undos, name_undos, owing_journals_of, why_not_revoked
-from celeriac.operations.workflows.calls import awaited_call, find_retried_member, first_event_wait, unfinished_members
+from celeriac.operations.undos import name_done_undos, name_undos, owing_journals_of
+from celeriac.operations.workflows.calls import awaited_call, find_retried_member, unfinished_members
 from celeriac.operations.workflows.matching import WorkflowQuery
 from celeriac.operations.workflows.model import WorkflowError, WorkflowSummary
 
@@ -34,19 +33,6 @@ def with_undos(row: WorkflowSummary, stored: StoredJournal) -> WorkflowSummary:
     The pages of a task are read only if it has blocks or is in a call. What its members owe is left out if they are many.
     """
     journal = stored.journal
-    # An earlier step that has ended does not decide what can be done with its canvas.
-    if stored.task_id == row.id or journal.goes_on:
-        obstacle = find_obstacle(stored) if row.can_retry else None
-        if obstacle is not None and stored.task_id == row.id and not obstacle.has_gone_on:
-            row = replace(row, retry_step=obstacle.step, retry_task_id=obstacle.task_id)
-
-        row = replace(
-            row,
-            has_given_up=journal.has_given_up,
-            can_retry=row.can_retry and obstacle is None,
-            can_cancel=not why_not_revoked(journal, terminate=False),
-        )
-
     member_count = sum(len(sent.task_ids) for sent in sent_calls(journal).values())
     shows_members = 0 < member_count <= _OWING_MEMBERS_MAX
     if not (journal.has_blocks or shows_members):
@@ -60,17 +46,14 @@ def with_undos(row: WorkflowSummary, stored: StoredJournal) -> WorkflowSummary:
 
 
 class ProgressReader:
-    """Completes the rows of one page, or of one search.
+    """Completes the rows of one page, or of one search."""
 
-    With `names_recipients`, a row also gets the wait of a member that awaits an event. A search does without, because
-    the arguments of a member must not select its workflow.
-    """
-
-    def __init__(self, connections: Connections, query: WorkflowQuery, *, names_recipients: bool = False) -> None:
-        self._names_recipients = names_recipients
+    def __init__(self, connections: Connections, query: WorkflowQuery) -> None:
         self._connections = connections
         self._query = query
         self._members_left = _MEMBERS_MAX
+        self.unfinished_ids: dict[str, Sequence[str]] = {}
+        """The members that each completed row waits for, by its id, if they were read."""
 
     def can_read_members(self, journal: Journal) -> bool:
         """Return whether `complete` would still read the members that a task waits for."""
@@ -90,10 +73,9 @@ class ProgressReader:
 
     def _with_members(self, row: WorkflowSummary, journal: Journal, call: SentCall) -> WorkflowSummary:
         member_ids = unfinished_members(self._connections.app, call)
+        self.unfinished_ids[row.id] = member_ids
         if call.is_group:
             row = replace(row, progress=Progress(len(call.task_ids) - len(member_ids), len(call.task_ids)))
-        if self._names_recipients and row.recipient_id is None and not row.is_cancelled:
-            row = self._with_recipient(row, member_ids)
 
         member = find_retried_member(self._connections, journal, member_ids)
         if member is None:
@@ -102,15 +84,6 @@ class ProgressReader:
         message = member.message
         text = "a called task" if message is None else f"{message.task}({self._query.arguments_of(message)})"
         return replace(row, error=replace(self._error_in(member.record, text), other_count=member.other_count))
-
-    def _with_recipient(self, row: WorkflowSummary, member_ids: Sequence[str]) -> WorkflowSummary:
-        found = first_event_wait(self._connections.app, member_ids)
-        if found is None:
-            return row
-
-        member_id, wait = found
-        text = f"event {' or '.join(wait.events)}, in {self._query.describe_call(wait.messages[0])}"
-        return replace(row, waits_for=text, until_at=wait.until_at, events=wait.events, recipient_id=member_id)
 
     def _error_in(self, record: Record, call: str) -> WorkflowError:
         text = result_text(self._connections, record).text or "The error cannot be decoded here."

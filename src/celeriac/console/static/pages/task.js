@@ -93,7 +93,9 @@ const terminateAndKeepButton = (page, { id, name }) =>
   });
 
 const BUTTONS = {
-  send_event: (page, { id, durable }) => sendEventButton(page, id, durable.awaited_events),
+  send_event: (page, { id, durable, recipient_id: recipientId, events }) =>
+    recipientId ? sendEventButton(page, recipientId, events) : sendEventButton(page, id, durable.awaited_events),
+  send_own_event: (page, { id }) => sendEventButton(page, id, [], "Send event to this task"),
   cancel: cancelButton,
   terminate: terminateButton,
   terminate_and_keep: terminateAndKeepButton,
