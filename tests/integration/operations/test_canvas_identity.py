@@ -433,3 +433,20 @@ def test_a_canvas_stays_cancelled_if_the_history_gets_its_failure_afterwards(app
     late = StepEvent(failed_at, result.parent.id, "export", "FAILURE", WorkflowPosition(result.id, "upload"))
     app.history.workflow_index().add([late])
     assert (rows_of(app), [*rows_of(app, state="cancelled")]) == ({}, [result.id])
+
+
+def test_a_succeeded_chord_whose_results_cut_off_its_arguments_is_found_by_its_last_member(app):
+    count = app.task(name="count", shared=False)(lambda tenant: "x" * 2000)
+    ids = set()
+    for is_durable in (False, True):
+        report = app.task(name=f"report {is_durable}", shared=False, durable=is_durable)(lambda results, tenant: None)
+        ids.add(chord([count.s("acme"), count.s("acme")], report.s("acme")).delay().id)
+    with working(app, "celery"):
+        becomes(lambda: set(rows_of(app, state="succeeded")), ids)
+
+    rows = rows_of(app, state="succeeded", search="tenant=acme")
+    assert {key: row.found_by for key, row in rows.items()} == dict.fromkeys(ids, "count(tenant='acme')")
+
+    # One member does not rule out the others.
+    page = app.operations.workflows.list(WorkflowFilter(state="succeeded", search="tenant=globex"))
+    assert (page.workflows, set(page.unreadable_ids)) == ([], ids)
