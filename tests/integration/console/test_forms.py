@@ -18,7 +18,8 @@ from celeriac._core.monitoring.search import search_word
 from celeriac.adapters.redis import admin as redis_admin
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.operations import WorkflowFilter
+from celeriac.operations import InvalidArgument, WorkflowFilter
+from celeriac.operations.tasks.details import TaskOperations
 from celeriac.testing import start_worker
 from support.console import runs_of, serving
 from support.deploy import await_failures
@@ -129,6 +130,25 @@ def test_an_event_for_a_caller_is_refused_with_the_member_that_waits_for_it(app,
     for value in (2, 3):
         app.operations.tasks.notify(member_id, "approval", value)
     assert result.get(WAIT_S) == "[2, 3]"
+
+
+def test_the_form_gives_its_own_advice_for_a_misfit_however_the_error_is_worded(app, console, worker, monkeypatch):
+    task_id = app.send_task("order").id
+    wait_named(console, task_id, "approval")
+    with pytest.raises(InvalidArgument, match="--force") as raised:
+        app.operations.tasks.notify(task_id, "approval", "yes")
+
+    def refuse(*args, **kwargs):
+        raised.value.message = "other words"
+        raise raised.value
+
+    monkeypatch.setattr(TaskOperations, "send_typed_event", refuse)
+    text = refusal(console, "task/notify", id=task_id, name="approval", value_json='"yes"')
+    assert ("waits for 'approval' as int" in text, 'check "Send anyway"' in text, "force" in text) == (
+        True,
+        True,
+        False,
+    )
 
 
 def test_a_refusal_names_the_field_in_plain_words(app, console):

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 from msgspec import Meta
 from msgspec.structs import asdict
 
-from celeriac._features.durable.journals.events import HOW_TO_FORCE, wait_id_of
+from celeriac._features.durable.journals.events import wait_id_of
 from celeriac._features.durable.journals.views import JournalEntry
 from celeriac.console.as_data import progress_to_dict
 from celeriac.console.cluster import Cluster
@@ -31,6 +31,7 @@ _RUN_FIELDS = (
     "state", "queue", "worker", "release", "pid", "started_at", "ended_at", "runtime_s", "wait_s", "cpu_s",
     "memory_growth_bytes", "memory_peak_bytes", "retries", "traceback",
 )  # fmt: skip
+_ADVICE_FOR_MISFIT = 'Correct the value. If a deploy has changed the type, check "Send anyway"'
 
 
 @query("task")
@@ -137,9 +138,9 @@ def notify(
     try:
         outcome = tasks.send_typed_event(id, name, value, key=key, force=force, wait_id=wait)
     except InvalidArgument as error:
-        if not error.message.endswith(HOW_TO_FORCE):
+        if not error.misfit:
             raise
-        raise InvalidArgument(error.field, error.message.removesuffix(HOW_TO_FORCE) + 'check "Send anyway"') from error
+        raise InvalidArgument(error.field, f"{error.misfit}. {_ADVICE_FOR_MISFIT}") from error
     return {"accepted": outcome.is_accepted, "status": outcome.status, "warning": outcome.warning}
 
 
