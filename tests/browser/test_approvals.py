@@ -126,6 +126,26 @@ def test_the_row_of_a_caller_sends_an_event_to_the_member_that_waits(orders, sho
     assert order.get(WAIT_S) == 7
 
 
+@pytest.mark.parametrize("shape", ["caller", "chain"])
+def test_the_page_of_a_workflow_sends_an_event_to_the_task_that_waits(orders, shop, page, shape):
+    orders.start_worker("-c", "1", "-Q", "celery")
+    chain = shop.tasks["shop.review"].si("acme") | shop.tasks["shop.mail"].si("acme")
+    result = (chain if shape == "chain" else shop.tasks["shop.order"].si("acme")).delay()
+    await_approvals(shop, 1)
+    own_buttons = ["Send event to this task"] if shape == "caller" else []
+
+    page.goto(f"#/task?id={result.id}")
+    expect(page.locator(".heading button")).to_have_text(["Cancel", "Send event", *own_buttons])
+    page.get_by_text("More").click()
+    look(page, f"event-for-{shape}")
+    page.get_by_role("button", name="Send event", exact=True).click()
+    expect(page.get_by_role("dialog")).to_contain_text("This answers the wait")
+
+    page.keyboard.type("7")
+    page.keyboard.press("Enter")
+    eventually(lambda: result.state == "SUCCESS", WAIT_S)
+
+
 def test_a_waiting_call_does_not_match_a_filter_by_event(orders, shop, page):
     orders.start_worker("-c", "1", "-Q", "celery")
     order = shop.tasks["shop.order"].delay("globex")
