@@ -10,7 +10,9 @@ import time
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
+from unittest import mock
 
 from pydantic import BaseModel
 
@@ -350,6 +352,38 @@ def check_monitoring():
     assert ("canvas", "stored_shop.shared") in {(workflow.kind, workflow.name) for workflow in workflows}
 
 
+def open_console():
+    """Return a client of the console's API. Workers do not have to import the console."""
+    from starlette.testclient import TestClient
+
+    from celeriac.console import Access, console_app
+
+    console = console_app(app, access=Access(authenticated_elsewhere=True))
+    return TestClient(console, base_url="http://127.0.0.1/api/")
+
+
+def leave_unfinished_retry():
+    """Select all failed jobs, uncheck the latest, and stop their retry after a first page that has only that one."""
+    match = {"state": "failed", "task": failed_job.name}
+    page = {"is_select_all": True, "unchecked": ["cancelled job"]}
+    with mock.patch("celeriac.operations.workflows.actions.PAGE_SIZE", 1):
+        answer = open_console().post("workflows/retry", json={"match": match, "page": page}).json()
+    assert (answer["count"], answer["cursor"] is None) == (0, False), answer
+
+
+def finish_unfinished_retry():
+    """Repeat that retry as the browser does. It is listed only for a week, so this looks on the day after it."""
+    console = open_console()
+    next_day = app.AsyncResult("finished").date_done + timedelta(days=1)
+    with mock.patch("time.time", next_day.timestamp):
+        (action,) = console.get("unfinished").json()["actions"]
+
+    body = action["body"]
+    page = {name: body.pop(name) for name in ("is_select_all", "unchecked")}
+    assert page == {"is_select_all": True, "unchecked": ["cancelled job"]}
+    assert console.post(action["path"], json={**body, "page": page}).json()["count"] == 1
+
+
 def send_work():
     """Needs a running worker, which is to be killed as soon as this returns."""
     operations = app.operations
@@ -425,7 +459,8 @@ def send_work():
         raise AssertionError("the event is not refused")
     for name in FAILED_JOBS:
         failed_job.apply_async([name], task_id=name)
-    wait_until(lambda: all(map(operations.failures.find, FAILED_JOBS)))
+        wait_until(partial(operations.failures.find, name))
+    leave_unfinished_retry()
     (delivery.s("chained job").set(task_id="chained job") | note.si("never").set(task_id="owing chain")).delay()
     wait_until(lambda: operations.failures.find("chained job"))
     operations.failures.deleting("chained job").run()  # which leaves only its debt
@@ -473,7 +508,8 @@ def release_work():
     app.AsyncResult("order").notify("approval", "ann", key="form")  # corrects the refused event
     app.AsyncResult("importer").notify("review", "ann")
     app.schedules.trigger("yearly")
-    operations.failures.retry(["repaired", "retried job", "failed pages"])
+    operations.failures.retry(["repaired", "failed pages"])
+    finish_unfinished_retry()
     app.AsyncResult("child of waiting pages").notify("next page")
     app.AsyncResult("cancelled job").revoke()
     app.AsyncResult("owing chain").revoke()

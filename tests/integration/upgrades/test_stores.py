@@ -42,7 +42,7 @@ RABBIT_STORE = "rabbitmq.jsonl"
 TABLES = "tables.json"
 DIGESTS = HERE / "stores.sha256"
 """A line for each store that was ever recorded, as ``sha256sum`` prints it."""
-FORMAT = 7
+FORMAT = 8
 FOLDERS = [f"format-{number}" for number in range(1, FORMAT + 1)]
 STORES = {
     "sqlite": ("sqlite.sql", dumps.dump_sqlite, dumps.load_sqlite),
@@ -119,6 +119,8 @@ def test_tables_change_only_together_with_their_schema_version(folder):
             assert current[name]["shape"] == recorded["shape"], f"the {name} tables have changed since {folder}"
 
 
+# Formats 7 and 8 differ only in one value of the state store, so in CI they share one test on each kind of store.
+@pytest.mark.proof_variants("format-7-sqlite|format-8-(postgres|redis)")
 @pytest.mark.parametrize("store", STORES)
 @pytest.mark.parametrize("folder", FOLDERS)
 def test_the_work_in_a_recorded_store_is_finished(folder, store, request, tmp_path):
@@ -175,6 +177,7 @@ def new_vhost(rabbit_server, last_cleanup):
     return make
 
 
+@pytest.mark.proof_variants("format-8")
 @pytest.mark.parametrize("folder", FOLDERS)
 def test_the_recorded_messages_of_rabbitmq_are_run(folder, new_vhost, tmp_path):
     finish_on_rabbit(HERE / folder / RABBIT_APP.name, tmp_path, new_vhost(), (HERE / folder / RABBIT_STORE).read_text())
