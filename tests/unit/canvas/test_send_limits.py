@@ -97,6 +97,7 @@ def test_bodies_in_a_blob_store_do_not_count(app, count, peek, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.cpython("its JSON encoder passes each piece through all levels, which takes minutes here")
 @pytest.mark.parametrize("kind", NESTINGS)
 def test_a_canvas_runs_at_the_default_depth_and_is_refused_past_it(app, count, peek, drain, kind):
     depth_max = app.conf.task_canvas_depth_max
@@ -110,6 +111,7 @@ def test_a_canvas_runs_at_the_default_depth_and_is_refused_past_it(app, count, p
     assert len(count.runs) == 1 + deepest * (1 if kind == "callbacks" else 2)
 
 
+@pytest.mark.cpython("its recursion limit is a size of the stack, which is enough for 600 levels")
 @pytest.mark.parametrize("kind", NESTINGS)
 def test_without_a_limit_a_canvas_that_python_cannot_encode_is_still_refused(app, count, kind):
     app.conf.task_canvas_depth_max = None
