@@ -170,7 +170,7 @@ def pypy(session: nox.Session) -> None:
 
     # The tests of pools run alone, because they fork the test process hundreds of times.
     session.run(*pytest, "tests/portable")
-    session.run(*pytest, "tests/golden", "tests/unit", "--ignore", "tests/unit/core/pools")
+    session.run(*pytest, *IN_PARALLEL, "tests/golden", "tests/unit", "--ignore", "tests/unit/core/pools")
     session.run(*pytest, "tests/unit/core/pools")
 
 
