@@ -149,3 +149,14 @@ def test_a_schedule_is_found_from_a_phones_menu_and_shows_its_whole_time_zone(pa
     expect(page.locator("tbody tr")).to_have_count(1)
     look(page, "schedules")
     assert page.get_by_text("Buenos_Aires").evaluate("(cell) => cell.scrollWidth <= cell.clientWidth")
+
+
+def test_the_live_button_says_that_a_list_keeps_still_under_the_pointer(page):
+    page.goto("#/tasks?tab=failed")
+    live = page.locator("button.live")
+
+    page.locator("#page tbody tr").first.hover()
+    expect(live).to_have_text("Live (held)")
+
+    page.get_by_role("heading", level=1).hover()
+    expect(live).to_have_text("Live")

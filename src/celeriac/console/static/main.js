@@ -31,6 +31,8 @@ const REST_FACTOR = 5;
 const byId = (id) => document.getElementById(id);
 let page = null;
 let isLive = true;
+/** Whether the pointer is on rows that a refresh would move. */
+let isHeld = false;
 /** The latest counts of the queues, which outlast a change of page. Null until the first have arrived. */
 let depths = null;
 
@@ -151,13 +153,22 @@ function topbar() {
     page.isMenuOpen = !page.isMenuOpen;
     draw();
   };
+  const liveLabel = isHeld ? "Live (held)" : "Live";
   return [
     h("button.menu", { onclick: toggleMenu, "aria-label": "Menu", "aria-controls": "sidebar", "aria-expanded": String(Boolean(page.isMenuOpen)) }, icon("menu")),
     h("h1.clip", page.view.title(page)),
     info.read_only && badge("Read-only", "muted"),
     searchBox("Go to a task id", null, find),
-    h("button.live", { onclick: toggle, "aria-pressed": String(isLive), title: "Refresh every two seconds" }, isLive ? "Live" : "Paused"),
+    h("button.live", { onclick: toggle, "aria-pressed": String(isLive), title: "Refresh every two seconds" }, isLive ? liveLabel : "Paused"),
   ];
+}
+
+function refreshUnlessHeld() {
+  const wasHeld = isHeld;
+  isHeld = Boolean(page.view.hasMovingRows && matchMedia("(hover)").matches && document.querySelector("#page tbody:hover"));
+  if (isHeld !== wasHeld) update(byId("topbar"), topbar());
+
+  if (isLive && !document.hidden && !isHeld) load(page, false);
 }
 
 async function start() {
@@ -172,10 +183,7 @@ async function start() {
   ignoreSecondClicks();
   addEventListener("hashchange", open);
   open();
-  setInterval(() => {
-    const isPointedAt = page.view.hasMovingRows && matchMedia("(hover)").matches && document.querySelector("#page tbody:hover");
-    if (isLive && !document.hidden && !isPointedAt) load(page, false);
-  }, REFRESH_MS);
+  setInterval(refreshUnlessHeld, REFRESH_MS);
 }
 
 start();
