@@ -90,25 +90,32 @@ def _loop_globals_of(body: object) -> Iterator[str]:
 def _dotted_names(code: CodeType) -> Iterator[list[str]]:
     """Yield each global that code or a function inside it reads, with its attributes: ``["state", "LOCK", "locked"]``."""
     parts: list[str] = []
-    for instruction in dis.get_instructions(code):
-        if instruction.opname == "EXTENDED_ARG":
+    for opname, name in _instructions(code):
+        if opname == "EXTENDED_ARG":
             continue
-        if parts and instruction.opname in _ATTRIBUTE_LOADS:
-            parts.append(instruction.argval)
+        if parts and opname in _ATTRIBUTE_LOADS:
+            parts.append(name)
             continue
 
         if parts:
             yield parts
-        parts = [_global_name(code, instruction)] if instruction.opname == "LOAD_GLOBAL" else []
+        parts = [name] if opname == "LOAD_GLOBAL" else []
 
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _dotted_names(constant)
 
 
-def _global_name(code: CodeType, instruction: dis.Instruction) -> str:
-    """Return the name that a ``LOAD_GLOBAL`` instruction reads."""
-    # PyPy's `dis` halves the index, which is right only for CPython's instructions, and so gives another name.
-    if IS_PYPY and instruction.arg is not None:
-        return code.co_names[instruction.arg]
-    return str(instruction.argval)
+def _instructions(code: CodeType) -> Iterator[tuple[str, str]]:
+    """Yield the operation of each instruction, with the name of its global or attribute, or else with ""."""
+    if not IS_PYPY:
+        for instruction in dis.get_instructions(code):
+            yield instruction.opname, instruction.argval if instruction.opcode in dis.hasname else ""
+        return
+
+    # PyPy's `dis` assumes CPython's instructions: it gives wrong names for globals, and raises IndexError for closures.
+    high_bits = 0
+    for opcode, low_byte in zip(code.co_code[::2], code.co_code[1::2], strict=True):
+        index = high_bits | low_byte
+        high_bits = index << 8 if opcode == dis.EXTENDED_ARG else 0
+        yield dis.opname[opcode], code.co_names[index] if opcode in dis.hasname else ""

@@ -67,6 +67,14 @@ async def reads_queue_in_a_subtask():
     await asyncio.gather(read())
 
 
+async def takes_lock_in_a_closure(text="a"):
+    async def write():
+        async with lock:
+            print(text)
+
+    await write()
+
+
 async def takes_lock_of_a_module():
     async with state.lock:
         pass
@@ -81,6 +89,7 @@ async def takes_lock_of_a_module():
         (waits_for_event, "event (asyncio.Event)"),
         (passes_condition_on, "condition (asyncio.Condition)"),
         (reads_queue_in_a_subtask, "queue (asyncio.Queue)"),
+        (takes_lock_in_a_closure, "lock (asyncio.Lock)"),
         (takes_lock_of_a_module, "state.lock (asyncio.Lock)"),
     ],
 )
