@@ -315,6 +315,17 @@ def test_select_all_on_waiting_cancels_every_page_but_no_refund(orders, shop, pa
     await_ledger(orders, "mail", [("acme", 99), ("globex", 0), ("globex", 1)])
 
 
+def test_a_button_does_not_turn_into_another_action_when_the_selection_ends(shop, page):
+    send(shop, "mail", [*ACME, *GLOBEX])
+    page.goto("#/tasks?tab=waiting")
+    page.get_by_label("Select all").click()
+    button = page.get_by_role("button", name="Cancel all").element_handle()
+
+    page.get_by_label("Select all").click()
+    expect(page.get_by_text("All pages are selected.")).to_have_count(0)
+    assert button.text_content() == "Cancel all"
+
+
 def test_the_counts_of_a_queue_of_large_messages_are_marked_as_estimates(shop, page):
     send(shop, "mail", [("x" * 200_000, number) for number in range(100)])
 

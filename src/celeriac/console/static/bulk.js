@@ -153,7 +153,9 @@ export function bulkAction(page, label, options) {
     if (asked) await run({ noun: "task", ...options, body: { ...options.body, ...asked } });
     page.refresh();
   };
-  return h("button", { onclick, disabled: options.disabled, class: !options.isHarmless && !options.isQuiet && "danger" }, label);
+  const isDangerous = !options.isHarmless && !options.isQuiet;
+  // Without a key, a refresh could turn a button that is being pressed into that of another action.
+  return h("button", { onclick, "data-key": options.path, disabled: options.disabled, class: isDangerous && "danger" }, label);
 }
 
 const WORDS = { move: ["Move", "Moved"], "run-now": ["Run", "Ran"], retry: ["Retry", "Retried"], delete: ["Delete", "Deleted"], revoke: ["Cancel", "Cancelled"], cancel: ["Cancel", "Cancelled"] };
