@@ -1,7 +1,7 @@
 """Starting Python processes, and keeping their logs for the report of a failed test.
 
-Imports are most of the cost of a test's worker, command or program. On Linux, these are therefore forked from
-`fork_server.py`, which has done the imports already. With ``CELERIAC_TEST_FORK=0`` every process is a new interpreter.
+Imports are most of the cost of a test's worker, command or program. With CPython on Linux, these are therefore forked
+from `fork_server.py`, which has done the imports already. With ``CELERIAC_TEST_FORK=0`` every process is a new interpreter.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from typing import Any, BinaryIO
 from support.paths import AS_MACOS, IS_AS_MACOS, SHIM_PYTHON, celery_python
 from support.waiting import SCALE
 
-_CAN_FORK = sys.platform == "linux" and os.environ.get("CELERIAC_TEST_FORK") != "0"
+_IS_CPYTHON_ON_LINUX = sys.platform == "linux" and sys.implementation.name == "cpython"
+_CAN_FORK = _IS_CPYTHON_ON_LINUX and os.environ.get("CELERIAC_TEST_FORK") != "0"
 _TIMEOUT_S = 60 * SCALE
 _POLL_S = 0.02
 _CELERIAC_MODULES = (
