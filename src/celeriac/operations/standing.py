@@ -8,11 +8,13 @@ journals, and derives the *standing* of the subject: the actions that are possib
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import Literal
 
 from msgspec import Struct
 
 from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.states import IGNORED, REVOKED, SUCCESS
 from celeriac._features.durable.journals.store import StoredJournal
 from celeriac._features.durable.rules.records import Wait
@@ -64,7 +66,9 @@ class StandingReader:
 
     def __init__(self, app: AppLike, subjects: Iterable[Subject]) -> None:
         ids = {each for subject in subjects for each in (subject.id, subject.step_id, _only_kept_id(subject)) if each}
-        journals = begun_tasks(app, sorted(ids))
+        journals = []
+        with suppress(CeleriacError):  # a user without rights to the state store still sees what the broker knows
+            journals = begun_tasks(app, sorted(ids))
 
         self._app = app
         self._by_id = {stored.task_id: stored for stored in journals}
