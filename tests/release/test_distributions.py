@@ -32,7 +32,7 @@ def wheel_of(name: str) -> Path:
 def run(*command: object, cwd: Path, stdin: str = "", status: int = 0) -> subprocess.CompletedProcess[str]:
     words = [str(word) for word in command]
     done = subprocess.run(words, cwd=cwd, env=ENVIRONMENT, input=stdin, capture_output=True, text=True, check=False)
-    assert done.returncode == status, done.stderr
+    assert done.returncode == status, done.stdout + done.stderr
     return done
 
 

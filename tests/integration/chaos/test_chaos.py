@@ -94,6 +94,12 @@ def test_kills_lose_nothing_and_repeat_no_completion(chaos: Chaos, pool: str, ta
     assert chaos.processes() == []
 
 
+@pytest.mark.proof
+def test_kills_that_come_faster_than_workers_start_do_not_make_waiting_tasks_count_as_lost(chaos: Chaos) -> None:
+    code, report = chaos.prove("--tasks", "6", "--workers", "1", "--kill-each", "1ms", "--task-time", "200ms")
+    assert (code, report["lost"], report["problems"]) == (0, 0, [])
+
+
 _ALL_DONE = ("--stall-timeout", f"{10 * SCALE}s")
 """For faults that let every task end: it is only waited so long where one does not."""
 
@@ -292,6 +298,16 @@ def test_chaos_detects_broken_workers_on_redis(tmp_path: Path, make_redis: Calla
     assert found("forgets_results_on_redis", "lost", "--stall-timeout", "3s")
     # Some kill must fall into the moment between the two steps. The task runs again only when its lease has ended.
     assert any(found("stores_before_it_acknowledges_on_redis", "doubled", *_ALL_DONE) for _ in range(4))
+
+
+def test_the_durable_workload_sends_tasks_twice_and_loses_none() -> None:
+    outcome = run(ChaosPlan(tasks=40, workers=1, workload="durable", kill_each_s=3600))
+    shutil.rmtree(outcome.folder)
+
+    report = outcome.report
+    assert report.sent_twice > 0
+    assert report.succeeded + report.revoked == 40
+    assert [problem.partition(":")[0] for problem in report.problems] == ["nothing is proven"]
 
 
 def test_the_backlog_option_bounds_the_number_of_unfinished_tasks() -> None:

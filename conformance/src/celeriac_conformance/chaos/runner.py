@@ -72,7 +72,7 @@ _CANCELLED_SHARE = 0.25
 _POLL_S = 0.05
 _COUNT_EACH_S = 0.25
 _STALLED_S = 2.0
-"""After this long without a completion, check whether any messages are left."""
+"""After this long without a completion, pause the kills and check whether any messages are left."""
 _LINGER_S = 0.5
 """How long workers keep running after all tasks are done, so that late duplicates are detected."""
 _HELD_S = 8.0
@@ -240,7 +240,7 @@ class _ChaosRun:
         """Kill processes until all tasks are done or progress stops. Raises ChaosError, also if sending failed."""
         plan = self._plan
         kill_at = time.monotonic() + self._next_kill_s()
-        moved_at = 0.0
+        moved_at = time.monotonic()
         counted_at = 0.0
         done = -1
         log = self._audit_log
@@ -249,7 +249,9 @@ class _ChaosRun:
         stalled_s = _STALLED_S if is_exact else plan.stall_timeout_s
         while True:
             now = time.monotonic()
-            if now >= kill_at:
+            # On a busy machine, kills can come faster than workers start, and the waiting tasks would count as lost.
+            is_advancing = now - moved_at < _STALLED_S
+            if now >= kill_at and is_advancing:
                 cluster.kill_one(self._rng)
                 kill_at = now + self._next_kill_s()
             cluster.restart_dead()
@@ -257,7 +259,7 @@ class _ChaosRun:
                 counted_at = now
                 before = done
                 done = self._count_done(app, producer.sent)
-                if done != before or moved_at == 0.0:
+                if done != before:
                     moved_at = now
                 self._watch(ChaosProgress(producer.sent, done, plan.tasks, len(cluster.kills), now - self._began_at))
                 still_s = now - moved_at
@@ -324,6 +326,7 @@ class _ChaosRun:
             keys={each: self._plan.key_of(number) for number, each in enumerate(self._ids)}
             if self._plan.workload == "ordered"
             else {},
+            is_durable=self._plan.workload == "durable",
             sent_twice=frozenset(producer.sent_twice),
             cancelled=frozenset(producer.cancelled),
         )
@@ -422,6 +425,8 @@ class _Producer(threading.Thread):
         self._plan = plan
         self._names = TASKS_OF_POOL[plan.pool]
         self._rng = random.Random(seed)
+        # Drawn once, because a durable task that is sent again with other arguments is refused.
+        self._durations_s = [round(self._rng.uniform(0.0, 2 * plan.task_s), 6) for _ in ids]
         self._stopping = threading.Event()
         self._error: BaseException | None = None
         # A durable task continues at the end of the queue, and a long wait there would count as a slow recovery.
@@ -455,8 +460,8 @@ class _Producer(threading.Thread):
 
     def _send(self, number: int) -> None:
         task = self._app.tasks[self._names[number % len(self._names)]]
-        seconds = round(self._rng.uniform(0.0, 2 * self._plan.task_s), 6)
-        task.apply_async((seconds, self._plan.key_of(number)), task_id=self._ids[number], reply_to=self._reply_to)
+        args = (self._durations_s[number], self._plan.key_of(number))
+        task.apply_async(args, task_id=self._ids[number], reply_to=self._reply_to)
 
     def _plan_disturbances(self, number: int) -> None:
         """Choose moments from now until about the task's end, which is when `number` tasks are done."""

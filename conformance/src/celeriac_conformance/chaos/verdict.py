@@ -35,6 +35,8 @@ class ProcessKill(Struct, frozen=True):
     pid: int
     main: int
     """Process id of the worker's main process."""
+    children: tuple[int, ...] = ()
+    """Process ids of the worker's children, which end with its node or its main process."""
 
 
 class ClaimInterval(Struct, frozen=True):
@@ -81,6 +83,8 @@ class Evidence(Struct, frozen=True):
     """How often the workers' logs name each task as repeated, or possibly repeated. None if they were not read."""
     keys: Mapping[str, int] = {}
     """The key of each task that must run in order. The ids of a key were sent in ascending order."""
+    is_durable: bool = False
+    """Whether the tasks are durable, so that `runs` are those of their steps."""
     sent_twice: frozenset[str] = frozenset()
     """The durable tasks that were sent a second time."""
     cancelled: frozenset[str] = frozenset()
@@ -233,26 +237,42 @@ def _format_problem(what: str, ids: Sequence[str]) -> list[str]:
 
 
 def _is_lost(evidence: Evidence, task_id: str, started: int) -> bool:
-    """Return whether a task has no final result, or was given up after fewer than `CRASHES_MAX` starts."""
+    """Return whether a task has no final result, or was given up although it cannot have crashed `CRASHES_MAX` times."""
     final = evidence.finals.get(task_id)
     if final is None or final.state not in READY_STATES:
         return True
-    return final.state != SUCCESS and started + _unlogged_starts(evidence, task_id) < CRASHES_MAX
+    if final.state == SUCCESS:
+        return False
+
+    # A durable task logs only its steps, so any kill of its worker may have hit it before or between them.
+    kills = _kills_while_claimed(evidence, task_id)
+    if evidence.is_durable and len(kills) >= CRASHES_MAX:
+        return False
+    return started + _unlogged_starts(evidence, kills) < CRASHES_MAX
 
 
-def _unlogged_starts(evidence: Evidence, task_id: str) -> int:
-    """Count the children that were killed before they had logged any run, while their worker had claimed a task.
-
-    A new child takes a while from the start of its first task to that task's first line, so it may have started this one.
-    """
-    logging_pids = {run.pid for run in evidence.runs}
+def _kills_while_claimed(evidence: Evidence, task_id: str) -> list[ProcessKill]:
+    """Return the kills of a process whose worker had claimed a task."""
     owners = _owners(evidence)
     claims = [claim for claim in evidence.claims if claim.id == task_id]
-    count = 0
+    found: list[ProcessKill] = []
     for kill in evidence.kills:
-        if kill.kind == "child" and kill.pid not in logging_pids:
-            nodes = [claim.node for claim in claims if claim.from_at <= kill.at < claim.until_at]
-            count += any(owners.get(node, kill.main) == kill.main for node in nodes)
+        nodes = [claim.node for claim in claims if claim.from_at <= kill.at < claim.until_at]
+        if any(owners.get(node, kill.main) == kill.main for node in nodes):
+            found.append(kill)
+    return found
+
+
+def _unlogged_starts(evidence: Evidence, kills: Iterable[ProcessKill]) -> int:
+    """Count the kills that ended a child before it had logged any run.
+
+    A new child takes a while from the start of its first task to that task's first line, so it may have started one.
+    """
+    logging_pids = {run.pid for run in evidence.runs}
+    count = 0
+    for kill in kills:
+        ended_pids = (kill.pid,) if kill.kind == "child" else kill.children
+        count += not logging_pids.issuperset(ended_pids)
     return count
 
 

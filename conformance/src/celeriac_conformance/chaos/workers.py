@@ -85,6 +85,8 @@ class ChaosCluster:
         self._environment = config.environment()
         self._workers: list[subprocess.Popen[bytes]] = []
         self._started = 0
+        self._log_numbers: dict[int, int] = {}
+        """The number of each main process's log, by process id."""
         self._unexpected_exits = 0
         self.kills: list[ProcessKill] = []
         try:
@@ -99,7 +101,7 @@ class ChaosCluster:
         config = self._config
         argv = [*config.command, "-A", WORKER_APP, "worker", "-Q", config.queue, "-n", f"chaos{self._started}@%h"]
         with self._log(self._started).open("wb") as log:
-            return subprocess.Popen(
+            worker = subprocess.Popen(
                 [*argv, *config.options],
                 cwd=config.folder,
                 env=self._environment,
@@ -109,6 +111,8 @@ class ChaosCluster:
                 # Detach from the terminal, so that Ctrl-C reaches only this process, which then stops the workers.
                 start_new_session=True,
             )
+        self._log_numbers[worker.pid] = self._started
+        return worker
 
     def _log(self, number: int) -> Path:
         return Path(self._config.folder) / f"worker-{number}.log"
@@ -122,12 +126,15 @@ class ChaosCluster:
         """Wait until all workers are ready. Raises ChaosError if one fails to start."""
         deadline = time.monotonic() + _START_S
         for number in range(1, self._started + 1):
-            while " ready" not in self._log(number).read_text(errors="replace"):
+            while not self._has_been_ready(number):
                 if self._workers[number - 1].poll() is not None:
                     raise ChaosError(f"a worker failed to start:\n{self._tail(number)}")
                 if time.monotonic() > deadline:
                     raise ChaosError(f"a worker did not start within {_START_S:g} s:\n{self._tail(number)}")
                 time.sleep(_POLL_S)
+
+    def _has_been_ready(self, number: int) -> bool:
+        return " ready" in self._log(number).read_text(errors="replace")
 
     def _tail(self, number: int) -> str:
         return self._log(number).read_text(errors="replace")[-_TAIL_CHARS:].strip()
@@ -146,7 +153,7 @@ class ChaosCluster:
             self._workers[index] = self._start()
 
     def await_up(self) -> int:
-        """Wait until every worker has a node process, and return how many have none at the timeout.
+        """Wait until every worker has started and has a node process, and return how many do not at the timeout.
 
         Raises:
             ChaosError: Workers repeatedly exit without being killed.
@@ -160,7 +167,8 @@ class ChaosCluster:
             time.sleep(_POLL_S)
 
     def _is_up(self, worker: subprocess.Popen[bytes]) -> bool:
-        return worker.poll() is None and bool(_members(worker.pid, "node"))
+        has_node = worker.poll() is None and bool(_members(worker.pid, "node"))
+        return has_node and self._has_been_ready(self._log_numbers[worker.pid])
 
     @property
     def unexpected_exits(self) -> int:
@@ -170,7 +178,7 @@ class ChaosCluster:
     def kill_one(self, rng: random.Random) -> ProcessKill | None:
         """Kill a random process of a random running worker. Return None if there is no such process now.
 
-        Workers that are still starting are spared: they have no tasks to lose, and killing them only delays the test.
+        Workers that are still starting are spared: they have no tasks to lose, and they exit if their start fails.
         """
         up = [worker.pid for worker in self._workers if self._is_up(worker)]
         if not up:
@@ -183,8 +191,9 @@ class ChaosCluster:
         pid = rng.choice(pids)
         if not is_running(pid):
             return None
+        children = tuple(_members(main, "child"))
         # Take the time before the kill, so that recovery times are never underestimated.
-        kill = ProcessKill(time.monotonic(), kind, pid, main)
+        kill = ProcessKill(time.monotonic(), kind, pid, main, children)
         send_signal(pid, Signals.SIGKILL)
         self.kills.append(kill)
         return kill
