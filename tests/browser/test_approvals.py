@@ -135,8 +135,7 @@ def test_the_page_of_a_workflow_sends_an_event_to_the_task_that_waits(orders, sh
     own_buttons = ["Send event to this task"] if shape == "caller" else []
 
     page.goto(f"#/task?id={result.id}")
-    expect(page.locator(".heading button")).to_have_text(["Cancel", "Send event", *own_buttons])
-    page.get_by_text("More").click()
+    expect(page.locator(".heading button")).to_have_text(["Send event", "Cancel", *own_buttons])
     look(page, f"event-for-{shape}")
     page.get_by_role("button", name="Send event", exact=True).click()
     expect(page.get_by_role("dialog")).to_contain_text("This answers the wait")

@@ -359,6 +359,17 @@ def test_a_row_and_its_timeline_offer_the_same_actions(shop, shape, offers):
     assert timeline.action in {None, *offers}
 
 
+def test_the_event_that_a_called_task_awaits_is_proposed_for_its_caller(shop, capsys):
+    caller_id = shop.start(shop.calls.s(shop.order.si("wait")), "ship")
+
+    timeline = shop.operations.timelines.read(caller_id)
+    suggest_action(shop.operations, timeline)
+
+    assert timeline.action == "send_event"
+    assert timeline.recipient_id != caller_id
+    assert f"notify {timeline.recipient_id} {timeline.events[0]}" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("depth", [0, 1, 2])
 def test_an_error_that_a_handler_has_made_final_is_retried_from_its_step(shop, depth):
     signature = shop.alerts.s()

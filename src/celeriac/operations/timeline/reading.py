@@ -413,14 +413,11 @@ def _action_for(
     if standing.is_resumable:
         return _retry_action(failure, is_own_failure=task.id in kept_ids or not kept_ids)
 
-    journal = task.journal
-    if journal is None and task.why.kind == "running":
+    if task.journal is None and task.why.kind == "running":
         return "terminate"
     if "cancel" not in standing.offers or task.state in _ENDED_STATES or task.why.kind == "group":
         return None
-
-    waits_for_event = journal is not None and journal.wait is not None and bool(journal.wait.events)
-    return "send_event" if waits_for_event else "cancel"
+    return "send_event" if "send_event" in standing.offers else "cancel"
 
 
 def _retry_action(failure: Failure | None, *, is_own_failure: bool) -> Action | None:
