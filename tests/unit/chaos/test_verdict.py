@@ -64,25 +64,17 @@ def test_a_good_run_passes_and_reports_its_counts():
     ("kill", "is_lost"),
     [
         (ProcessKill(4.5, "child", _SIBLING, _MAIN), False),
+        (ProcessKill(4.5, "node", 99, _MAIN), False),
+        (ProcessKill(4.5, "main", _MAIN, _MAIN), False),
         (ProcessKill(3.0, "child", _SIBLING, _MAIN), True),  # before the claim
+        (ProcessKill(5.2, "child", _SIBLING, _MAIN), True),  # after it
         (ProcessKill(4.5, "child", _SIBLING, _OTHER_MAIN), True),
-        (ProcessKill(4.5, "child", _CHILD, _MAIN), True),  # it has logged a run
-        (ProcessKill(4.5, "main", _MAIN, _MAIN, (_CHILD, _SIBLING)), False),
-        (ProcessKill(4.5, "node", 99, _MAIN, (_CHILD, _SIBLING)), False),
-        (ProcessKill(4.5, "main", _MAIN, _MAIN, (_CHILD,)), True),
-        (ProcessKill(4.5, "node", 99, _MAIN, ()), True),
     ],
 )
-def test_a_third_crash_may_be_that_of_a_new_child_before_the_first_line_of_the_task(kill, is_lost):
+def test_a_third_crash_may_come_before_the_first_line_of_the_task(kill, is_lost):
     finals = {**_GOOD.finals, "a": FinalResult("FAILURE")}
-    assert ("lost" in _judged(finals=finals, kills=[kill, *_GOOD.kills])) is is_lost
-
-
-@pytest.mark.parametrize(("is_durable", "crashes", "is_lost"), [(True, 3, False), (True, 2, True), (False, 3, True)])
-def test_a_durable_task_may_crash_outside_its_steps(is_durable, crashes, is_lost):
-    finals = {**_GOOD.finals, "a": FinalResult("FAILURE")}
-    kills = [ProcessKill(5.0 - number / 10, "child", _CHILD, _MAIN) for number in range(crashes)]
-    assert ("lost" in _judged(finals=finals, kills=kills, is_durable=is_durable)) is is_lost
+    second = ProcessKill(5.7, "child", _OTHER_CHILD, _OTHER_MAIN)
+    assert ("lost" in _judged(finals=finals, kills=[kill, *_GOOD.kills, second])) is is_lost
 
 
 def test_a_repeat_that_no_log_names_is_a_failure():

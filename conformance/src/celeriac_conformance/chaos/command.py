@@ -284,7 +284,7 @@ def _show(invocation: Invocation, plan: ChaosPlan, outcome: ChaosOutcome) -> Non
         *(durable_rows if plan.workload == "durable" else ()),
         ("restarted", f"{report.runs_more:,}", f"extra runs of {report.repeated:,} tasks"),
         ("given up", f"{report.given_up:,}", "killed three times: dead letters"),
-        ("kills", f"{sum(report.kills.values()):,}", f"{kills}; {report.kills_felt} interrupted tasks"),
+        ("kills", f"{sum(report.kills.values()):,}", f"{kills}; {report.kills_felt} of a process with work"),
         ("recovery p50", _seconds(report.recovery_p50_s), ""),
         ("recovery p99", _seconds(report.recovery_p99_s), f"worst {_seconds(report.recovery_worst_s)}"),
         ("duration", _seconds(report.duration_s), f"seed {plan.seed}"),

@@ -326,7 +326,6 @@ class _ChaosRun:
             keys={each: self._plan.key_of(number) for number, each in enumerate(self._ids)}
             if self._plan.workload == "ordered"
             else {},
-            is_durable=self._plan.workload == "durable",
             sent_twice=frozenset(producer.sent_twice),
             cancelled=frozenset(producer.cancelled),
         )

@@ -35,8 +35,6 @@ class ProcessKill(Struct, frozen=True):
     pid: int
     main: int
     """Process id of the worker's main process."""
-    children: tuple[int, ...] = ()
-    """Process ids of the worker's children, which end with its node or its main process."""
 
 
 class ClaimInterval(Struct, frozen=True):
@@ -83,8 +81,6 @@ class Evidence(Struct, frozen=True):
     """How often the workers' logs name each task as repeated, or possibly repeated. None if they were not read."""
     keys: Mapping[str, int] = {}
     """The key of each task that must run in order. The ids of a key were sent in ascending order."""
-    is_durable: bool = False
-    """Whether the tasks are durable, so that `runs` are those of their steps."""
     sent_twice: frozenset[str] = frozenset()
     """The durable tasks that were sent a second time."""
     cancelled: frozenset[str] = frozenset()
@@ -244,35 +240,18 @@ def _is_lost(evidence: Evidence, task_id: str, started: int) -> bool:
     if final.state == SUCCESS:
         return False
 
-    # A durable task logs only its steps, so any kill of its worker may have hit it before or between them.
-    kills = _kills_while_claimed(evidence, task_id)
-    if evidence.is_durable and len(kills) >= CRASHES_MAX:
-        return False
-    return started + _unlogged_starts(evidence, kills) < CRASHES_MAX
+    # The run logs miss a crash before a task's first line, and one between the steps of a durable task.
+    return max(started, _kills_while_claimed(evidence, task_id)) < CRASHES_MAX
 
 
-def _kills_while_claimed(evidence: Evidence, task_id: str) -> list[ProcessKill]:
-    """Return the kills of a process whose worker had claimed a task."""
+def _kills_while_claimed(evidence: Evidence, task_id: str) -> int:
+    """Count the kills of a process whose worker had claimed a task."""
     owners = _owners(evidence)
     claims = [claim for claim in evidence.claims if claim.id == task_id]
-    found: list[ProcessKill] = []
+    count = 0
     for kill in evidence.kills:
         nodes = [claim.node for claim in claims if claim.from_at <= kill.at < claim.until_at]
-        if any(owners.get(node, kill.main) == kill.main for node in nodes):
-            found.append(kill)
-    return found
-
-
-def _unlogged_starts(evidence: Evidence, kills: Iterable[ProcessKill]) -> int:
-    """Count the kills that ended a child before it had logged any run.
-
-    A new child takes a while from the start of its first task to that task's first line, so it may have started one.
-    """
-    logging_pids = {run.pid for run in evidence.runs}
-    count = 0
-    for kill in kills:
-        ended_pids = (kill.pid,) if kill.kind == "child" else kill.children
-        count += not logging_pids.issuperset(ended_pids)
+        count += any(owners.get(node, kill.main) == kill.main for node in nodes)
     return count
 
 

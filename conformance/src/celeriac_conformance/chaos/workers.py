@@ -191,9 +191,8 @@ class ChaosCluster:
         pid = rng.choice(pids)
         if not is_running(pid):
             return None
-        children = tuple(_members(main, "child"))
         # Take the time before the kill, so that recovery times are never underestimated.
-        kill = ProcessKill(time.monotonic(), kind, pid, main, children)
+        kill = ProcessKill(time.monotonic(), kind, pid, main)
         send_signal(pid, Signals.SIGKILL)
         self.kills.append(kill)
         return kill
