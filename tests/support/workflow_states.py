@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from celeriac import Celeriac, chain, chord, group
 from celeriac.operations import WorkflowFilter, WorkflowPage, WorkflowSummary
+from celeriac.operations.failed.resume import prepare_resume
 from support.sentences import bare_ids_in
 
 FAILED = {"FAILURE", "DEAD"}
@@ -66,6 +67,7 @@ SITUATIONS = {
     "dead letter": Situation("reject", "DEAD", "DEAD"),
     "failed": Situation("fail", "FAILURE", "FAILURE"),
     "failed two days ago": Situation("fail", "FAILURE", "FAILURE", after="failed"),
+    "failed and half retried": Situation("fail", "FAILURE", "FAILURE", after="failed"),
     "failed and succeeded": Situation("fail", "SUCCESS", "SUCCESS", after="failed"),
     "failed and cancelled": Situation("fail", "REVOKED", "REVOKED", after="failed"),
     "succeeded": Situation("", "SUCCESS", "SUCCESS"),
@@ -116,6 +118,12 @@ class Cell:
     def retry_or_cancel(self) -> None:
         """Act on the failed workflow, as its situation says."""
         workflows = self.app.operations.workflows
+        if self.situation == "failed and half retried":  # the operator is killed before the requeue
+            kept_ids = self.app.operations.timelines.read(self.id).kept_ids
+            connections = self.app.operations.failures._connections
+            prepare_resume(connections, connections.find_letters(kept_ids))
+            return
+
         if self.situation == "failed and succeeded":
             self.repair()
             report = workflows.retrying(self.id).run()
@@ -152,6 +160,8 @@ class Cell:
         else:
             is_listed = has_history or state in FAILED or (state != "SUCCESS" and not is_canvas)
         assert (rows[self.id].state if self.id in rows else None) == (state if is_listed else None)
+        if state in FAILED:
+            assert self.id not in rows_of(self.app, state="running")
 
         # Without the history, nothing shows that a canvas has begun. A group has no result of its own either.
         is_unknown = (
