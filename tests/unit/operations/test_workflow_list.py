@@ -419,6 +419,36 @@ def test_a_cancelled_canvas_keeps_only_the_failure_of_an_undo(app, sandbox, work
     assert not app.operations.failures.list().tasks
 
 
+@pytest.mark.parametrize(("what", "error"), [("fail", "unreadable"), ("retry", "ConnectionError")])
+def test_a_durable_task_that_matches_only_by_an_error_or_its_origin_is_listed_and_not_cancelled(
+    app, sandbox, work, flow, what, error
+):
+    calls = app.task(name="calls", durable=True, shared=False)(lambda: durable.call("inner", work(what, "wanted")))
+    caller = calls.delay()
+    own = flow(what, "other").delay()
+    sandbox.advance(60)
+    workflows = app.operations.workflows
+
+    (row,) = rows_of(app, search="wanted").values()
+    assert (row.id, row.found_by) == (caller.id, f"work(what={what!r}, key='wanted')")
+    report = workflows.cancelling(WorkflowFilter(search="wanted")).run()
+    assert (report.count, [*report.left_out]) == (0, [caller.id])
+
+    rows = rows_of(app, search=error)
+    assert {key: (row.found_by, row.is_found_by_error) for key, row in rows.items()} == {
+        caller.id: ("", True),
+        own.id: ("", True),
+    }
+    report = workflows.cancelling(WorkflowFilter(search=error)).run()
+    assert (report.count, {*report.left_out}) == (0, {caller.id, own.id})
+    assert report.left_out[own.id].startswith("it was found by its error")
+
+    for search in ("wanted", error):
+        retried_count = workflows.retrying(WorkflowFilter(search=search)).preview().count
+        assert retried_count == (len(rows_of(app, search=search)) if what == "fail" else 0)
+    assert workflows.cancelling(WorkflowFilter(search="other")).run().count == 1
+
+
 def test_a_filter_that_matches_only_a_member_lists_its_workflow_and_changes_nothing(app, sandbox, work, flow, outer):
     members = group(work("fail", "wanted"), work("succeed", "other")).delay()
     caller = outer(flow("event", "wanted")).delay()

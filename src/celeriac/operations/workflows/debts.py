@@ -159,6 +159,7 @@ def _with_row(candidate: Candidate, stored: StoredJournal, query: WorkflowQuery)
     match = query.compare(row, [journal.task, failure.message.task], failure.message)
     if match is Match.YES:
         row = replace(row, arguments=query.arguments_of(failure.message))
+        row = query.with_error_match(row, row.error, failure.message)
     if journal.is_cancelled:  # the error still finds it, but is no longer its state
         row = replace(row, error=None)
     return replace(candidate, workflow=row, match=match)

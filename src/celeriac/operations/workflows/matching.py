@@ -18,7 +18,14 @@ from celeriac.operations.messages import describe_message, error_text
 from celeriac.operations.state_words import DEAD, PARKED, RUNNING
 from celeriac.operations.waiting.selection import CallMatcher
 from celeriac.operations.workflows.identity import CanvasIdentity
-from celeriac.operations.workflows.model import ENDED_TABS, Candidate, WorkflowFilter, WorkflowSummary, WorkflowTab
+from celeriac.operations.workflows.model import (
+    ENDED_TABS,
+    Candidate,
+    WorkflowError,
+    WorkflowFilter,
+    WorkflowSummary,
+    WorkflowTab,
+)
 
 _STATES: dict[WorkflowTab | None, frozenset[str]] = {
     None: frozenset({FAILURE, DEAD, RUNNING, PARKED, SUSPENDED}),
@@ -107,6 +114,21 @@ class WorkflowQuery:
             return replace(row, found_by=self.describe_call(step.call), found_by_id=step.id)
         return replace(row, found_by=self.wanted.task or "a failed task")
 
+    def with_error_match(
+        self, row: WorkflowSummary, error: WorkflowError | None, call: Message | ShownCall | None
+    ) -> WorkflowSummary:
+        """Return the matching row of a durable task, which says so if the words have needed its error."""
+
+        def matches_with(shown: WorkflowError | None) -> bool:
+            return self._compare_words(replace(row, error=shown), call) is Match.YES
+
+        if error is None or matches_with(None):
+            return row
+        is_only_in_text = matches_with(replace(error, call="")) and not matches_with(replace(error, text=""))
+        if is_only_in_text:
+            return replace(row, is_found_by_error=True)
+        return replace(row, found_by=error.call, found_by_id=error.task_id)
+
     def finds_failure(self, canvas: WorkflowSummary, letter: DeadLetter) -> bool:
         """Return whether the words would find a canvas by this one of its failed steps."""
         origin = None if letter.error is None else letter.error.origin
@@ -125,8 +147,9 @@ class WorkflowQuery:
             tasks: The registered names by which it is selected.
             call: The call whose arguments it shows, or None if those are not known.
         """
-        if not self.selects(workflow, tasks):
-            return Match.NO
+        return self._compare_words(workflow, call) if self.selects(workflow, tasks) else Match.NO
+
+    def _compare_words(self, workflow: WorkflowSummary, call: Message | ShownCall | None) -> Match:
         if not self._calls:
             return Match.YES
 

@@ -90,6 +90,8 @@ class WorkflowSummary(Struct, frozen=True, kw_only=True):
     """
     found_by_id: str = ""
     """The id of that task, if it is known."""
+    is_found_by_error: bool = False
+    """Whether the filter has matched a durable task only by the text of its error. A cancellation leaves it out too."""
     can_retry: bool = False
     """Whether a failure of it is kept or its journal can resume it, and a plain retry would not fail again."""
     retry_step: str = ""
