@@ -70,7 +70,11 @@ def test_failures_are_counted_and_retried_into_a_paused_queue(orders, client):
     (orders.folder / "broken").unlink()
     assert get(client, "tasks/counts", **ACME)["failed"]["count"] == 2
 
+    # On RabbitMQ, a running worker takes up to a second to notice a pause.
+    orders.worker.stop()
     post(client, "queues/pause", queue="celery")
+    orders.start_worker("-c", "2")
+
     plan = request_pages(client, "failures/retry")
     arguments = sorted(row["arguments"] for page in plan for row in page["rows"])
     assert arguments == ["tenant='acme', number=0", "tenant='acme', number=1"]
