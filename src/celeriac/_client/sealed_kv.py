@@ -120,6 +120,10 @@ class SealedKv(AtomicKvStore):
         """Return the underlying store, which has the keys of all brokers that share it, and does not unseal values."""
         return self._kv.unscoped()
 
+    def scope_name(self) -> str:
+        """See `AtomicKvStore.scope_name`."""
+        return self._kv.scope_name()
+
     def check_scope(self, broker: Broker | None) -> ScopeCheck:
         """See `AtomicKvStore.check_scope`."""
         return self._kv.check_scope(broker)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.limits.buckets import bucket_id, free_permits, is_used_up
@@ -17,8 +18,24 @@ from celeriac._core.model.message import Message
 from celeriac._core.rules.durations import duration_in_words
 
 
-def describe_holding_limits(app: AppLike, message: Message, limits: TaskLimits, accept: Collection[str]) -> str:
-    """Return text such as ``the limit 'provider' (500/m)`` for the limits that are used up, or else for all.
+class HoldingLimits(NamedTuple):
+    """What holds up a call."""
+
+    text: str
+    """Such as ``the limit 'provider' (500/m)``."""
+    warning: str = ""
+    """Sentences about a durable task that keeps one of its permits and has not run for long, if there is one."""
+
+    def reason(self, place: str) -> str:
+        """Return what follows the call's name in an answer. `place` is a clause on where the call waits."""
+        text = f"is held back by {self.text}; {place}"
+        return f"{text}. {self.warning}" if self.warning else text
+
+
+def describe_holding_limits(
+    app: AppLike, message: Message, limits: TaskLimits, accept: Collection[str]
+) -> HoldingLimits | None:
+    """Describe the limits of a call that are used up, or else all of them. Return None if it has none.
 
     Args:
         app: The app whose state store is read.
@@ -44,10 +61,19 @@ def describe_holding_limits(app: AppLike, message: Message, limits: TaskLimits, 
                 if is_used_up(bucket.limit, bucket.record, now)
             ]
             if used_up:
-                return " and ".join(used_up)
+                return HoldingLimits(" and ".join(used_up), _first_warning(app, buckets))
 
     own_rate = [_own_rate(limits.interval_s)] if limits.interval_s else []
-    return " or ".join([*own_rate, *(_describe(message.task, limit, key) for limit, key in shared)])
+    texts = [*own_rate, *(_describe(message.task, limit, key) for limit, key in shared)]
+    return HoldingLimits(" or ".join(texts)) if any(texts) else None
+
+
+def _first_warning(app: AppLike, buckets: Sequence[StoredBucket]) -> str:
+    """Return a warning about the first overdue holder in a full bucket, or an empty text."""
+    full_buckets = [bucket for bucket in buckets if free_permits(bucket.limit, bucket.record) <= 0]
+    holders = [permits for bucket in full_buckets for permits in bucket.named_holders]
+    warnings = (app._celeriac.result_features.describe_overdue(app, permits) for permits in holders)
+    return next(filter(None, warnings), "")
 
 
 def bucket_names(app: AppLike, message: Message, accept: Collection[str]) -> dict[str, str]:
@@ -67,14 +93,23 @@ def _describe_cause(bucket: StoredBucket, now: float) -> str:
     limit = bucket.limit
     record = bucket.record
     if free_permits(limit, record) <= 0 and bucket.kept:
-        subject = "a durable task" if len(bucket.kept) == 1 else f"each of {len(bucket.kept)} durable tasks"
-        return f", of which {subject} keeps a permit until it ends or its own code waits"
+        return f", of which {_describe_holders(bucket)} keeps a permit until it ends or its own code waits"
 
     next_at = record.next_token_at(limit.interval_s)
     if limit.burst > 1 and limit.interval_s and next_at > now:
         cause = "a cooldown has emptied its burst" if record.cooldown_until > now else "its burst is spent"
         return f", which allows no start for {duration_in_words(next_at - now)} because {cause}"
     return ""
+
+
+def _describe_holders(bucket: StoredBucket) -> str:
+    """Return text such as ``the durable task shop.sync[7f3a]`` for the holders of a bucket's permits."""
+    names = [f"{permits.task}[{permits.task_id}]" for permits in bucket.named_holders]
+    if len(bucket.kept) == 1:
+        return f"the durable task {names[0]}" if names else "a durable task"
+
+    example = f", such as {names[0]}," if names else ""
+    return f"each of {len(bucket.kept)} durable tasks{example}"
 
 
 def _describe_urgent(bucket: StoredBucket, urgency: int, now: float) -> str:

@@ -130,8 +130,10 @@ def test_why_names_a_permit_that_a_durable_task_keeps_while_its_step_waits(app):
             durable.step(durable.Step(f"page {page}", limits=[DAILY]), int)
 
     with Sandbox(app) as sandbox:
-        sync.delay("a")
+        first = sync.delay("a")
         sandbox.advance(1)
         second = sync.delay("a")
         sandbox.advance(600)
-        assert "(1 at a time), of which a durable task keeps a permit until it ends" in why(app, second)
+        assert f"(1 at a time), of which the durable task {sync.name}[{first.id}] keeps a permit until it ends" in why(
+            app, second
+        )

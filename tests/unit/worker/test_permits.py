@@ -14,6 +14,7 @@ from celeriac._core.model.calls.policy import SharedLimit
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
 from celeriac.testing.clock import SandboxClock
+from celeriac.worker.node.holder_checks import HolderChecks
 from celeriac.worker.node.keys import MessageKeys
 from celeriac.worker.node.permits import PermitStore
 
@@ -31,7 +32,7 @@ def nodes(clock):
     get_memory_store("permits", clock)
     store = MemoryBackend("memory://permits", {})
     store.open()
-    yield [PermitStore(store.kv, LEASE_S, clock) for _ in range(10)]
+    yield [PermitStore(store.kv, LEASE_S, clock, HolderChecks(clock, [].append)) for _ in range(10)]
     store.close()
     discard_memory_store("permits")
 

@@ -41,7 +41,8 @@ For short jobs under a concurrency limit, the requests for each permit would cos
 takes the permits of several jobs at once, and prefetches those jobs (`_core/engine/reserve.py`).
 
 A durable task keeps its permits from one run to the next, unless its code waits in between (`kept_permits.py`,
-`_core/engine/kept_permits.py` and `worker/node/kept_permits.py`).
+`_core/engine/kept_permits.py` and `worker/node/kept_permits.py`). No clock ends those permits. A node that waits for them
+finds out whether the task still needs them (`worker/node/holder_checks.py`).
 
 Three other parties use a bucket:
 

@@ -7,6 +7,7 @@ here take and return the plain lists and dictionaries that MessagePack decodes, 
 |---|---|
 | 1 | A durable task undid its work under ``except durable.Cancelled``, so its journal has no notes of blocks. A recorded step has two more items, and the record of a canvas one. |
 | 2 | A journal has no `Journal.format`. |
+| 8 | The lease of a permit holder has `wait_s`, which is ignored. It names no task, and expires unless a node renews it. |
 
 `tests/integration/upgrades` has a store of each format. Only a change that moves or removes a field needs a function
 here. A field that is appended with a default needs none.

@@ -101,6 +101,10 @@ class ScopedKv(AtomicKvStore):
         """See `AtomicKvStore.unscoped`."""
         return self._kv
 
+    def scope_name(self) -> str:
+        """See `AtomicKvStore.scope_name`. Only the first call may make a request."""
+        return short_digest(self._identity.last_name or self._identity.name())
+
     def check_scope(self, broker: Broker | None) -> ScopeCheck:
         """See `AtomicKvStore.check_scope`."""
         return self._left_behind.check(broker)

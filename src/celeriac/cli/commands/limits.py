@@ -14,6 +14,7 @@ from typing import Literal
 import click
 from msgspec import to_builtins
 
+from celeriac._core.runtime.plain_text import escape_controls
 from celeriac.cli.command import CliCommand, CliGroup, json_option, pass_json_on
 from celeriac.cli.invocation import Invocation, import_app, load_tasks, notice, using_app
 from celeriac.cli.output import as_data
@@ -111,6 +112,7 @@ def show(invocation: Invocation, /, name: str, values: Sequence[str], wants_json
     else:
         _show(invocation, [(status, use) for use in uses])
         click.echo(f"Tasks: {', '.join(status.tasks) or 'none; it is used with acquire()'}")
+        _show_holders(invocation, status, uses)
 
 
 @limits.command("set", cls=CliCommand)
@@ -175,6 +177,18 @@ def _key_text(status: LimitStatus, use: LimitUse) -> str:
 
 def _burst_text(use: LimitUse) -> str:
     return f"burst {use.burst:,}" if use.burst_left is None else f"burst {use.burst_left:,} of {use.burst:,} left"
+
+
+def _show_holders(invocation: Invocation, status: LimitStatus, uses: Sequence[LimitUse]) -> None:
+    """Name the durable tasks that keep permits: all of a single row, and otherwise those that have not run for long."""
+    for use in uses:
+        key = f"{_key_text(status, use)}: " if use.digest else ""
+        for holder in use.holders:
+            if holder.warning:
+                notice(invocation, escape_controls(f"{key}{holder.warning}."))
+            elif len(uses) == 1:
+                text = f"{key}The durable task {holder.task}[{holder.task_id}] keeps a permit."
+                notice(invocation, escape_controls(text))
 
 
 def _show(invocation: Invocation, uses: Sequence[tuple[LimitStatus, LimitUse]]) -> None:

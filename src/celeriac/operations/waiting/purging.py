@@ -14,9 +14,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from celeriac._core.limits.table import LimitTable
 from celeriac._core.model.errors import BackendError, ImproperlyConfigured
 from celeriac._core.model.message import Message
+from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.runtime.batches import batched
+from celeriac._features.equal_calls.unique import update_state
 from celeriac.operations.bulk import (
     PAGE_SIZE,
     PLANNED_MAX,
@@ -148,4 +151,20 @@ def purge_and_end(connections: Connections, tasks: TaskOperations, queue: str) -
     except (BackendError, ImproperlyConfigured) as error:  # a purge may be the way to free a full store
         text = "Queue %s is purged, but its workflows stay PENDING: %s"
         log.warning(text, queue, error, extra={"action": "purged_workflows_not_ended"})
-    return connections.admin().purge(queue)
+    return purge_unseen(connections, queue)
+
+
+def purge_unseen(connections: Connections, queue: str) -> int:
+    """Purge a queue with the broker's own means, and return the number of deleted tasks.
+
+    A durable task among them may have kept permits. A worker that waits for those frees them by the time of the purge.
+    """
+    began_at = connections.app._celeriac.times.wall()
+    count = connections.admin().purge(queue)
+
+    def note_purge(store: AtomicKvStore) -> None:
+        LimitTable(store).note_purge(queue, began_at)
+
+    if count:
+        update_state(connections.app, note_purge, "the durable tasks that were purged keep their permits")
+    return count

@@ -2,37 +2,22 @@
 
 from __future__ import annotations
 
-import json
 import signal
 
 import pytest
 
-from celeriac._core.wire.serialization.registry import enable_insecure_serializers, unregister
 from celeriac._features.durable.journals.views import read_journal
 from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded
-from support.signers import make_signer
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import lines
 
-from .cluster import cluster, waits_at
+from .cluster import cluster, signing, waits_at
 
-__all__ = ["cluster"]
+__all__ = ["cluster", "signing"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.delays]
 
 STORES = pytest.mark.parametrize("store", ["sqlite", "redis", "postgres", "rabbit"])
-
-
-@pytest.fixture
-def signing(is_signed, tmp_path, monkeypatch):
-    """The settings with which `cluster`, if it is requested later, accepts only signed messages."""
-    if is_signed:
-        pytest.importorskip("cryptography", reason="signing needs cryptography")
-        monkeypatch.setenv("SIGNING_SETTINGS", json.dumps(make_signer(tmp_path, "shop").settings()))
-    yield
-    if is_signed:
-        unregister("auth")
-        enable_insecure_serializers()
 
 
 def final_value(jobs, result, state):

@@ -208,10 +208,14 @@ class AtomicKvStore(KvStore):
         """Return a store that shows the keys of all brokers. Adapters do not override it.
 
         Apps with different brokers can share a state store. Each uses it through a wrapper that keeps some keys apart
-        for its own broker, in a scope (`celeriac.adapters.base.scope`). That wrapper overrides this method and
-        `check_scope`.
+        for its own broker, in a scope (`celeriac.adapters.base.scope`). That wrapper overrides this method,
+        `scope_name` and `check_scope`.
         """
         return self
+
+    def scope_name(self) -> str:
+        """Return a short name that is the same for all apps on one broker, at any address. Adapters do not override it."""
+        return ""
 
     def check_scope(self, broker: Broker | None) -> ScopeCheck:
         """Look for stored schedules and pauses that the app no longer sees. Adapters do not override it.

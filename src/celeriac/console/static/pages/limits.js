@@ -1,8 +1,9 @@
 import { h } from "../dom.js";
-import { number } from "../format.js";
+import { number, sentence } from "../format.js";
 import { action, amount, badge, card, changedOr, empty, formAction, meter, table, url } from "../widgets.js";
 
 const DIGEST_CHARS = 8;
+const NOTICES_MAX = 5;
 
 function keyCell(limit, use) {
   if (!use.digest) return h("b", limit.by.length ? `Each ${limit.by.join(", ")}` : "All runs");
@@ -47,6 +48,16 @@ function actions(page, limit, use) {
   return h("div.actions", change(page, limit, use), use.is_overridden && action(page, "Reset", { path: "limits/reset", body, done }));
 }
 
+/** The notices about durable tasks that keep a permit and have not run for long. */
+function holderNotices(limit) {
+  const notices = [limit.use, ...limit.keys].flatMap((use) =>
+    use.holders
+      .filter((holder) => holder.warning)
+      .map((holder) => h("div.notice.warn", h("b", limit.name), " ", use.digest !== "" && keyCell(limit, use), ": ", sentence(holder.warning), " ", h("a", { href: url("task", { id: holder.task_id }) }, "Open the task"))),
+  );
+  return notices.slice(0, NOTICES_MAX);
+}
+
 function limitCard(page, limit) {
   const columns = [
     { title: "Key", cell: (use) => keyCell(limit, use) },
@@ -68,7 +79,7 @@ export default {
   sources: () => ({ limits: ["limits"] }),
   render(page) {
     const { limits } = page.data.limits;
-    if (limits.length) return limits.map((limit) => limitCard(page, limit));
+    if (limits.length) return [...limits.flatMap(holderNotices), ...limits.map((limit) => limitCard(page, limit))];
     return card(null, empty("There are no cluster-wide limits", "Give a task ", h("code", "limits=[Limit(...)]"), " or ", h("code", "max_concurrency"), "."));
   },
 };
