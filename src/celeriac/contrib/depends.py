@@ -5,19 +5,26 @@ That library matches values to parameters by their names, across all functions o
 would get the task's ``session``, even if the two name different dependencies. It is therefore given each function
 under a signature of its own, whose names cannot collide: ``argument_tenant`` for an argument of the task, and
 ``dependency_7`` for the value of one `Depends`.
+
+fast-depends also asks only the outermost callable whether to await or enter it, while FastAPI looks behind partials and
+decorators. So each dependency is called through an *opener*: a function of this module that has the dependency's kind.
 """
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import itertools
-from collections.abc import Callable, Collection, Generator, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from contextvars import ContextVar
+import sys
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, contextmanager
+from enum import Enum, auto
 from functools import cache, partial, wraps
 from inspect import Parameter
+from types import WrapperDescriptorType
 from typing import Any, TypeVar, cast
 
+import anyio
 import fast_depends
 
 from celeriac._core.model.calls.introspection import CONVERT_HINTS, resolved_hints, signature_of
@@ -39,12 +46,13 @@ _PARTS_OF_A_REQUEST = frozenset(
     }
 )
 _overrides: dict[Callable[..., Any], Callable[..., Any]] = {}
-_closers: ContextVar[ExitStack] = ContextVar("closers")
-"""Closes the generator dependencies that the run of a coroutine has left open.
+_VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
-fast-depends ends those only after a result or an `Exception`. After a durable wait or a cancellation, they would stay
-open until they are collected.
-"""
+# Before Python 3.12, only asyncio knows the mark by which a plain function declares that it returns a coroutine.
+if sys.version_info >= (3, 12):
+    _is_coroutine_function = inspect.iscoroutinefunction
+else:
+    _is_coroutine_function = asyncio.iscoroutinefunction
 
 
 def inject(function: _Function) -> _Function:
@@ -55,8 +63,8 @@ def inject(function: _Function) -> _Function:
     or else its own default.
 
     Raises:
-        TypeError: A dependency needs a request, has a parameter that nothing supplies, or is asynchronous while the
-            function is not.
+        TypeError: A dependency needs a request, has a parameter that nothing supplies, is asynchronous while the
+            function is not, or has an option of `Depends` that only a web server can honor.
     """
     if not inspect.isfunction(function):
         raise TypeError(f"@inject takes a function, not {function!r}; write it below @app.task")
@@ -76,8 +84,7 @@ def inject(function: _Function) -> _Function:
         return _resolver(function)(**arguments(args, kwargs))
 
     async def arun(*args: Any, **kwargs: Any) -> Any:
-        with _closing_generators():
-            return await _resolver(function)(**arguments(args, kwargs))
+        return await _resolver(function)(**arguments(args, kwargs))
 
     def without_dependencies(hints: dict[str, Any]) -> dict[str, Any]:
         return {name: hint for name, hint in hints.items() if name not in supplied}
@@ -110,29 +117,34 @@ def _resolver(function: Callable[..., Any]) -> Callable[..., Any]:
     return fast_depends.inject(translated, cast=False, dependency_provider=fast_depends.Provider())
 
 
+class _Kind(Enum):
+    """What has to be done with the value that a callable returns."""
+
+    PLAIN = auto()
+    COROUTINE = auto()
+    GENERATOR = auto()
+    ASYNC_GENERATOR = auto()
+
+
 class _Translated(partial[Any]):
     """A function that takes its values by keys. As a `partial`, it still shows whether it is a generator or a coroutine.
 
+    It is made from the task's function, or from an opener and its dependency.
+
     Attributes:
-        declared: The function's own signature.
+        declared: The signature of the task's function, or of the dependency.
         names: The names of its parameters, by their keys.
-        needs_closer: Whether it is a plain generator on which a coroutine depends.
     """
 
     __signature__: inspect.Signature
     declared: inspect.Signature
     names: dict[str, str]
-    needs_closer: bool
 
     def __call__(self, /, *_: Any, **values: Any) -> Any:
         bound = self.declared.bind_partial()
         bound.arguments.update({self.names[key]: value for key, value in values.items()})
         bound.apply_defaults()
-        value = self.func(*bound.args, **bound.kwargs)
-
-        if self.needs_closer:
-            _closers.get().callback(_close, value)
-        return value
+        return self.func(*self.args, *bound.args, **bound.kwargs)
 
 
 class _Translator:
@@ -140,6 +152,7 @@ class _Translator:
 
     def __init__(self, task_function: Callable[..., Any]) -> None:
         self._task_function = task_function
+        self._is_asynchronous = _own_kind(task_function) in (_Kind.COROUTINE, _Kind.ASYNC_GENERATOR)
         parameters = _signature(task_function).parameters
         self._argument_names: Collection[str] = {name for name, each in parameters.items() if not _marker(each)}
         self._numbers = itertools.count()
@@ -150,13 +163,13 @@ class _Translator:
         if known := self._translations.get((function, use_cache)):
             return known
 
-        translated = _Translated(function if _is_function_or_class(function) else function.__call__)  # type: ignore[operator]
-        if _is_asynchronous(translated) and not _is_asynchronous(self._task_function):
-            raise self._refusal(function, "is asynchronous", "Write the task as `async def`")
+        if function is self._task_function:
+            translated = _Translated(function)
+            translated.declared = _signature(function)
+        else:
+            translated = _Translated(self._opener(function), function)
+            translated.declared = _dependency_signature(function)
 
-        is_generator = inspect.isgeneratorfunction(translated)
-        translated.needs_closer = is_generator and inspect.iscoroutinefunction(self._task_function)
-        translated.declared = _signature(function)
         translated.names = {}
         keyed_parameters = []
         for parameter in translated.declared.parameters.values():
@@ -168,11 +181,38 @@ class _Translator:
         self._translations[function, use_cache] = translated
         return translated
 
+    def _opener(self, dependency: Callable[..., Any]) -> Callable[..., Any]:
+        """Return the opener for the kind of the outermost layer that is not plain. A plain layer passes a value on."""
+        kinds = [kind for kind in map(_own_kind, _layers(dependency)) if kind is not _Kind.PLAIN]
+        if not kinds:
+            return _call
+        if kinds[0] is _Kind.GENERATOR:
+            return self._generator_opener(dependency)
+
+        wraps_generator = _Kind.GENERATOR in kinds or _Kind.ASYNC_GENERATOR in kinds
+        if kinds[0] is _Kind.COROUTINE and wraps_generator:
+            advice = "Use a decorator whose wrapper is a plain function or a generator"
+            raise self._refusal(dependency, "is a generator inside a coroutine, which would not enter it", advice)
+        if not self._is_asynchronous:
+            raise self._refusal(dependency, "is asynchronous", "Write the task as `async def`")
+        return _await if kinds[0] is _Kind.COROUTINE else _aenter
+
+    def _generator_opener(self, dependency: Callable[..., Any]) -> Callable[..., Any]:
+        if self._is_asynchronous:
+            return _enter_on_thread
+
+        # A plain wrapper returns the task's coroutine before that has begun, and the run's dependencies end with it.
+        if _Kind.COROUTINE in map(_own_kind, _layers(self._task_function)):
+            advice = "Write @inject directly above `async def`, below the other decorators"
+            raise self._refusal(dependency, "would be closed before the decorated coroutine runs", advice)
+        return _enter
+
     def _keyed(self, function: Callable[..., Any], parameter: Parameter) -> Parameter | None:
         """Return a parameter as fast-depends gets it, or None if it keeps its default."""
         if marker := _marker(parameter):
             # `Depends()` without a function stands for the annotated class.
             dependency: Callable[..., Any] = marker.dependency or _annotated_type(parameter)
+            self._check_options(dependency, marker)
             translated = self.translate(_overrides.get(dependency, dependency), use_cache=marker.use_cache)
             depends = fast_depends.Depends(translated, use_cache=marker.use_cache, cast=False)
             return Parameter(f"dependency_{next(self._numbers)}", Parameter.KEYWORD_ONLY, default=depends)
@@ -184,8 +224,6 @@ class _Translator:
         if _needs_request(parameter):
             advice = "Pass what it reads from the request as an argument, and use a dependency that takes that argument"
             raise self._refusal(function, f"needs a request for its parameter {parameter.name}", advice)
-        if parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD):
-            return None
         if parameter.name in self._argument_names:
             return argument
         if parameter.default is Parameter.empty:
@@ -193,57 +231,156 @@ class _Translator:
             raise self._refusal(function, f"has a parameter {parameter.name} that only a request supplies", advice)
         return None
 
+    def _check_options(self, dependency: Callable[..., Any], marker: Any) -> None:
+        """Refuse the options of `Depends` that span several runs. Older FastAPI and fast-depends lack both."""
+        if getattr(marker, "scope", None) == "lifespan":
+            advice = "Open the value in a preload, with the task option `preload=`"
+            raise self._refusal(dependency, 'has scope="lifespan", but each run opens its own dependencies', advice)
+        if getattr(marker, "max_concurrency", None) is not None:
+            advice = "Give the task the option `max_concurrency=`, or a `Limit` that it shares with other tasks"
+            raise self._refusal(dependency, "has max_concurrency, which only FastAPI enforces", advice)
+
     def _refusal(self, dependency: Callable[..., Any], problem: str, advice: str) -> TypeError:
-        name = getattr(dependency, "__qualname__", type(dependency).__qualname__)
+        named = next(layer for layer in _layers(dependency) if not isinstance(layer, partial))
+        name = getattr(named, "__qualname__", type(named).__qualname__)
         return TypeError(f"{self._task_function.__qualname__}: the dependency {name} {problem}. {advice}")
 
 
-@contextmanager
-def _closing_generators() -> Iterator[None]:
-    """Give a run its own `_closers`, and call them at its end."""
-    with ExitStack() as closers:
-        token = _closers.set(closers)
-        try:
-            yield
-        finally:
-            with suppress(ValueError):  # the collector closes an abandoned coroutine in any context
-                _closers.reset(token)
+def _call(dependency: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    return dependency(*args, **kwargs)
 
 
-def _close(generator: Generator[Any, None, None]) -> None:
-    # After a cancellation, a thread may still be opening or closing it.
-    if inspect.getgeneratorstate(generator) == inspect.GEN_SUSPENDED:
-        generator.close()
+async def _await(dependency: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    return await dependency(*args, **kwargs)
+
+
+def _enter(dependency: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+    """Yield the value of a generator dependency.
+
+    Unlike a ``with`` block, this raises the run's error again even if the dependency has caught it. The run has no
+    result to return instead, and the dependencies that were opened earlier must not commit.
+    """
+    manager = _as_manager(dependency(*args, **kwargs))
+    value = manager.__enter__()
+    try:
+        yield value
+    except BaseException as exc:
+        manager.__exit__(type(exc), exc, exc.__traceback__)
+        raise
+    manager.__exit__(None, None, None)
+
+
+async def _aenter(dependency: Callable[..., Any], /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+    """Like `_enter`, for an asynchronous generator."""
+    manager = _as_async_manager(dependency(*args, **kwargs))
+    value = await manager.__aenter__()
+    try:
+        yield value
+    except BaseException as exc:
+        await manager.__aexit__(type(exc), exc, exc.__traceback__)
+        raise
+    await manager.__aexit__(None, None, None)
+
+
+async def _enter_on_thread(dependency: Callable[..., Any], /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+    """Like `_enter`, for a plain generator on which a coroutine depends.
+
+    fast-depends would use threads too. But it drops the traceback of the run's error, and leaves the generator open
+    after a durable wait or a cancellation.
+    """
+    manager = contextmanager(_enter)(dependency, *args, **kwargs)
+    # The exit does not queue for a shared thread: all those may be waiting for the connection that it gives back.
+    exit_on_thread = partial(anyio.to_thread.run_sync, manager.__exit__, limiter=anyio.CapacityLimiter(1))
+
+    value = await anyio.to_thread.run_sync(manager.__enter__)
+    try:
+        yield value
+    except Exception as exc:
+        await exit_on_thread(type(exc), exc, exc.__traceback__)
+        raise
+    except BaseException as exc:
+        # A coroutine that is being cancelled or closed cannot count on another `await`.
+        manager.__exit__(type(exc), exc, exc.__traceback__)
+        raise
+    await exit_on_thread(None, None, None)
+
+
+def _as_manager(returned: Any) -> AbstractContextManager[Any]:
+    """Return the context manager for a generator. Under ``@contextmanager``, a dependency returns one itself."""
+    if isinstance(returned, AbstractContextManager):
+        return returned
+    return contextmanager(lambda: returned)()
+
+
+def _as_async_manager(returned: Any) -> AbstractAsyncContextManager[Any]:
+    if isinstance(returned, AbstractAsyncContextManager):
+        return returned
+    return asynccontextmanager(lambda: returned)()
 
 
 def _argument_key(name: str) -> str:
     return f"argument_{name}"
 
 
-def _is_function_or_class(dependency: Callable[..., Any]) -> bool:
-    """Return False for an object with a `__call__` method."""
-    return inspect.isroutine(dependency) or isinstance(dependency, (type, partial))
+def _layers(dependency: Any) -> Iterator[Any]:
+    """Yield a callable, and then those that it declares to call: through a `partial`, `__call__` or `__wrapped__`."""
+    yield dependency
+    if isinstance(dependency, type):  # its `__call__` is that of its instances
+        return
+    if isinstance(dependency, partial):
+        yield from _layers(dependency.func)
+        return
+
+    has_call_method = not isinstance(type(dependency).__call__, WrapperDescriptorType)
+    if has_call_method:
+        yield from _layers(dependency.__call__)
+    if hasattr(dependency, "__wrapped__"):
+        yield from _layers(dependency.__wrapped__)
 
 
-def _is_asynchronous(function: Callable[..., Any]) -> bool:
-    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+def _own_kind(function: Callable[..., Any]) -> _Kind:
+    if inspect.isgeneratorfunction(function):
+        return _Kind.GENERATOR
+    if inspect.isasyncgenfunction(function):
+        return _Kind.ASYNC_GENERATOR
+    return _Kind.COROUTINE if _is_coroutine_function(function) else _Kind.PLAIN
 
 
-def _signature(dependency: Callable[..., Any]) -> inspect.Signature:
+def _signature(function: Callable[..., Any]) -> inspect.Signature:
     """Return the signature, with the annotations that are text or a ``type`` statement resolved."""
-    annotated: Any = dependency.func if isinstance(dependency, partial) else dependency
-    if isinstance(annotated, type):
-        annotated = annotated.__init__  # type: ignore[misc]
-    elif not _is_function_or_class(annotated):
-        annotated = annotated.__call__
-    hints = resolved_hints(annotated)
+    # A decorator may change annotations, so those of an outer layer win.
+    hints: dict[str, Any] = {}
+    for layer in _layers(function):
+        annotated = layer.__init__ if isinstance(layer, type) else layer  # type: ignore[misc]
+        if inspect.isroutine(inspect.unwrap(annotated)):
+            hints = resolved_hints(annotated) | hints
 
-    signature = signature_of(dependency)
+    signature = signature_of(function)
     parameters = []
     for name, parameter in signature.parameters.items():
         hint = hints.get(name, parameter.annotation)
         parameters.append(parameter.replace(annotation=getattr(hint, "__value__", hint)))
     return signature.replace(parameters=parameters)
+
+
+def _dependency_signature(dependency: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature by which FastAPI would call a dependency, which its decorators may rely on.
+
+    The values are passed by keyword. Their defaults, such as a `Depends`, are those of the decorated function, even if
+    the decorator's wrapper lists the parameters again.
+    """
+    inner = inspect.unwrap(dependency, stop=lambda wrapper: hasattr(wrapper, "__signature__"))
+    decorated = signature_of(inner).parameters if inspect.isfunction(inner) else {}
+
+    parameters = []
+    for name, parameter in _signature(dependency).parameters.items():
+        if parameter.kind is Parameter.POSITIONAL_ONLY:
+            parameters.append(parameter)
+        elif parameter.kind not in _VARIADIC:
+            has_inner_default = name in decorated and decorated[name].default is not Parameter.empty
+            default = decorated[name].default if has_inner_default else parameter.default
+            parameters.append(parameter.replace(kind=Parameter.KEYWORD_ONLY, default=default))
+    return inspect.Signature(parameters)
 
 
 def _annotated_type(parameter: Parameter) -> Any:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
 from dataclasses import dataclass
-from functools import lru_cache, partial
+from functools import lru_cache, partial, wraps
 from typing import Annotated
 
 import fast_depends
@@ -233,6 +235,98 @@ def test_other_dependencies_that_cannot_work_are_refused_at_the_definition(depen
 
     with pytest.raises(TypeError, match=message):
         inject(report)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(
+    ("option", "value", "advice"), [("scope", "lifespan", "preload="), ("max_concurrency", 2, "Limit")]
+)
+def test_an_option_that_spans_runs_is_refused_at_the_definition(option, value, advice, is_nested):
+    if option not in inspect.signature(Depends).parameters:
+        pytest.skip("this FastAPI lacks the option")
+    marker = Depends(partial(get_session), **{option: value})
+
+    def get_repository(session=marker): ...
+    def report(value=Depends(get_repository) if is_nested else marker): ...
+
+    with pytest.raises(TypeError, match=f"report: the dependency get_session has {option}.*{advice}"):
+        inject(report)
+
+
+@pytest.mark.skipif("scope" not in inspect.signature(Depends).parameters, reason="this FastAPI lacks the option")
+@pytest.mark.parametrize("scope", ["function", "request"])
+def test_a_scope_within_a_run_is_accepted(sandbox, scope):
+    @inject
+    def show(session=Depends(get_session, scope=scope)):
+        return session
+
+    assert show() == "real session"
+    assert events == ["open", "commit", "close"]
+
+
+def get_forgetful_session():
+    try:
+        yield
+    except BaseException:
+        events.append("rollback")
+
+
+async def get_forgetful_async_session():
+    try:
+        yield
+    except BaseException:
+        events.append("rollback")
+
+
+def test_a_dependency_that_catches_everything_stops_no_retry_and_lets_no_other_commit(app, sandbox):
+    @app.task(autoretry_for=[OSError], default_retry_delay=0, bind=True)
+    @inject
+    def fetch(self, session: SessionDep, forgetful=Depends(get_forgetful_session)):
+        if self.request.retries == 0:
+            raise OSError
+        if self.request.retries == 1:
+            raise self.retry(countdown=0)
+        return "fetched"
+
+    assert run(sandbox, fetch) == "fetched"
+    assert events == ["open", "rollback", "close"] * 2 + ["open", "commit", "close"]
+
+
+@pytest.mark.parametrize("inner", [get_forgetful_session, get_forgetful_async_session])
+@pytest.mark.parametrize("outer", [get_session, get_async_session])
+@pytest.mark.parametrize("ending", ["wait", "cancellation"])
+def test_an_interrupted_coroutine_closes_the_last_dependency_first(app, sandbox, ending, outer, inner):
+    @app.task(durable=ending == "wait")
+    @inject
+    async def sync(session=Depends(outer), forgetful=Depends(inner)):
+        if ending == "wait":
+            await durable.asleep("pause", 3600)
+        else:
+            asyncio.current_task().cancel()
+            await asyncio.Event().wait()
+
+    if ending == "wait":
+        result = sync.delay()
+        sandbox.drain()
+        assert not result.ready()
+    else:
+        with pytest.raises(asyncio.CancelledError):
+            asyncio.run(sync.run())
+    assert events == ["open", "rollback", "close"]
+
+
+def test_a_decorator_that_would_end_the_session_before_the_coroutine_runs_is_refused(app, sandbox):
+    def logged(function):
+        return wraps(function)(lambda *args, **kwargs: function(*args, **kwargs))  # noqa: PLW0108 - it is the wrapper
+
+    async def report(session: SessionDep):
+        events.append("body")
+
+    with pytest.raises(TypeError, match=r"get_session would be closed before .* Write @inject directly above"):
+        inject(logged(report))
+
+    run(sandbox, app.task(logged(inject(report))))
+    assert events == ["open", "body", "commit", "close"]
 
 
 def test_the_wrong_order_of_decorators_is_refused(app):
