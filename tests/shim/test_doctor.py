@@ -90,6 +90,17 @@ def test_an_installed_package_that_is_known_to_differ_is_named(tmp_path, package
     assert difference in said
 
 
+@pytest.mark.parametrize(
+    ("version", "is_too_old"),
+    [("4.4.7", True), ("5.2.7+celeriac.0.1.0", True), ("5.3.0rc1", False), ("5.10.0+celeriac.0.1.0", False)],
+)
+def test_a_celery_that_reads_typed_values_as_dicts_gets_a_warning(tmp_path, version, is_too_old):
+    site = tmp_path / "site-packages"
+    install(site, "celery", version)
+    said = messages(doctor(tmp_path, "doctor --json", PYTHONPATH=str(site)), "install")
+    assert ("to Celery 5.3 or later first" in said) == is_too_old
+
+
 def test_defaults_that_the_package_restores_are_not_listed_and_a_misspelled_setting_is_located(tmp_path):
     shop = "from celery import Celery\napp = Celery(broker='memory://', config_source='config')"
     write(tmp_path, shop=shop, config="\ntask_serialiser = 'json'  # warning: did you mean task_serializer")

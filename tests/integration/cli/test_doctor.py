@@ -191,6 +191,18 @@ def test_queues_that_are_used_and_not_consumed_are_named_and_no_task_runs(tmp_pa
     assert not (tmp_path / "ran").exists()
 
 
+def test_the_advice_to_start_workers_has_all_declared_queues_except_broadcasts(tmp_path, redis_url):
+    shop = f"""
+        from celeriac import Broadcast, Celeriac, Queue
+        app = Celeriac(broker={redis_url!r})
+        app.conf.task_queues = [*map(Queue, ["celery", "mail", "uploads"]), Broadcast("flush")]
+        app.task(name="pay")(lambda: 0)
+    """
+    write(tmp_path, shop=shop)
+    findings = doctor(tmp_path, "-A shop doctor --json --timeout 0.1")
+    assert messages(findings, "queue").endswith("start workers for -Q celery,mail,uploads")
+
+
 def test_the_servers_are_checked_for_persistence_eviction_rights_and_reachability(tmp_path, make_redis):
     users = {"all": "on nopass ~* &* +@all", "narrow": "on nopass ~other:* &* +@all"}
     broker = make_redis({"appendonly": "no"}, users=users)

@@ -59,6 +59,7 @@ _SKIPPED = frozenset({"node_modules", "site-packages", "build", "__pycache__"})
 _TESTS = frozenset({"test", "tests", "testing"})
 _REQUIRES_CELERY = re.compile(r"celery(?![\w.-])", re.IGNORECASE)
 _GUIDE = 'see "Installing the compatibility package" in docs/celery/switching.md'
+_TYPED_JSON_SINCE = (5, 3)
 _KNOWN_DIFFERENCES = {
     "dvc-task": (
         "DVC's queue of experiments does not work on Celeriac, because it reads the files of kombu's transport; "
@@ -176,7 +177,9 @@ def _check(invocation: Invocation, source: Source, servers: _ServerChecks) -> It
             examined += check_values(loaded.app, loaded.tasks, source)
             examined += check_sender(loaded.app, source)
 
-    found = [*source.findings, *_check_packages(), *_check_names(source, loaded), *check_settings(loaded, source)]
+    found = [*source.findings, *_check_packages(), *_check_celery_version()]
+    found += _check_names(source, loaded)
+    found += check_settings(loaded, source)
     if loaded.app is not None:
         found += check_topology(loaded.app, source)
         found += check_alembic(loaded.app.conf, source.own_files)
@@ -236,6 +239,20 @@ def _check_packages() -> Iterator[Finding]:
     for name, difference in _KNOWN_DIFFERENCES.items():
         if any(metadata.distributions(name=name)):
             yield Finding("warning", "install", f"{name} is installed. {difference}")
+
+
+def _check_celery_version() -> Iterator[Finding]:
+    """Report a Celery that cannot read typed JSON values. The compatibility package has the version that it replaced."""
+    for package in metadata.distributions(name="celery"):
+        version = package.version.partition("+")[0]
+        release = tuple(map(int, re.findall(r"\d+", version)[:2]))
+        if release < _TYPED_JSON_SINCE:
+            text = (
+                f"the project has Celery {version}, which reads a datetime, UUID or Decimal from Celeriac as a dict; "
+                "upgrade all clients and workers to Celery 5.3 or later first, where such values stop being strings. "
+                "If none of them is left, build the compatibility package with CELERY_SHIM_VERSION=5.3.0 or later"
+            )
+            yield Finding("warning", "install", text)
 
 
 def _check_names(source: Source, loaded: Loaded) -> Iterator[Finding]:

@@ -25,6 +25,7 @@ from celeriac._core.rules.options import ADDRESS, nearest, override_route
 from celeriac._settings.addresses import backend_url, broker_url, is_same_server
 from celeriac._settings.default_broker import URL_PARTS, is_used_part
 from celeriac._settings.defaults import SETTINGS
+from celeriac._settings.entities import make_entities
 from celeriac._settings.harmless import is_harmless
 from celeriac._settings.near_misses import find_near_misses
 from celeriac._settings.upgrade import DIFFERENCES, review
@@ -331,7 +332,7 @@ def _check_foreign_state(app: Celeriac) -> Iterator[Finding]:
 def _find_queues(
     app: Celeriac, tasks: Mapping[str, Any], source: Source, queues: dict[str, Location | None]
 ) -> Iterator[Finding]:
-    """Add the queues that tasks, calls and the schedule use to `queues`, and yield the routes that are invalid."""
+    """Add the queues of tasks, calls, the schedule and `task_queues` to `queues`, and yield the routes that are invalid."""
     router = app._celeriac.router()
     # Each use is a task's name, the options that address it, and its location. The name is empty for a call or a periodic
     # task, so that no route is looked up for those.
@@ -358,6 +359,11 @@ def _find_queues(
                     queues.setdefault(queue, location)
         except (CeleriacError, TypeError, ValueError, NotImplementedError) as exc:
             yield Finding("error", "queue", str(exc), location)
+
+    # A call may name any declared queue, in a way that the source does not show.
+    if app.conf["task_queues"]:
+        for name in make_entities(app.conf).names():
+            queues.setdefault(name, source.location_of("task_queues"))
 
 
 def location_of_task(task: Task[Any, Any]) -> Location | None:
