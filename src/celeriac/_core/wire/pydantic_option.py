@@ -163,4 +163,7 @@ def _only_model(annotation: Any, base: type) -> Any:
     inner = [one for one in typing.get_args(annotation) if one is not type(None)]
     if len(inner) == 1 and type(None) in typing.get_args(annotation):
         annotation = inner[0]
-    return annotation if isinstance(annotation, type) and issubclass(annotation, base) else None
+
+    # On Python 3.10, ``list[int]`` passes for a class, and older pydantic then raises in `issubclass`.
+    is_class = isinstance(annotation, type) and typing.get_origin(annotation) is None
+    return annotation if is_class and issubclass(annotation, base) else None
