@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import shutil
 import subprocess
 import sys
 import sysconfig
+from collections.abc import Collection
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -29,6 +31,7 @@ PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 
 PYPROJECT = nox.project.load_toml("pyproject.toml")
 PYTHONS = nox.project.python_versions(PYPROJECT)
+EXTRAS: dict[str, list[str]] = PYPROJECT["project"]["optional-dependencies"]
 OWN_PYTHON = sysconfig.get_python_version()
 
 PYPY = "pypy>=3.11"
@@ -51,6 +54,32 @@ INTERPRETER_TESTS = (
     "tests/arch/test_foreign_names.py",
     "tests/arch/test_reference_pages.py",
 )
+
+MAIN_EXTRAS = ("amqp", "redis", "postgresql", "mysql", "django", "flask", "pydantic", "web")
+MAIN_TESTS = (
+    "tests/lowest/test_stores.py",
+    "tests/integration/adapters/sql/test_django.py::test_a_task_runs_only_if_the_transaction_that_sent_it_commits",
+    "tests/integration/contrib/test_flask.py::test_a_task_from_a_view_runs_in_an_application_context_of_its_own",
+    "tests/integration/core/wire/test_annotations.py",
+    "tests/integration/console/test_api.py::test_a_tasks_page_has_its_attempts_with_tracebacks",
+    "tests/integration/console/test_metrics.py::test_busy_slots_are_given_for_each_pool_and_a_workers_counters_start_at_0",
+    "tests/integration/web/test_streams.py::test_values_arrive_while_the_task_runs",
+)
+# The minimums of these conflict with those above. `sqlalchemy` allows an older SQLAlchemy than `postgresql` does, and
+# the lowest FastAPI needs an older Starlette than `web` allows.
+OVERLAID_EXTRAS = ("sqlalchemy", "fastapi", "depends")
+OVERLAID_TESTS = (
+    "tests/lowest/test_stores.py::test_a_sql_database_runs_tasks",
+    "tests/integration/contrib/test_async_frameworks.py::test_fastapi_awaits_results_reports_errors_and_sends_at_shutdown",
+    "tests/unit/contrib/test_depends.py",
+)
+# What is installed in place of a minimum that no longer works by itself.
+SUBSTITUTES = {
+    "couchbase==4.1": ["couchbase==4.1.9"],  # earlier ones have no wheels, or need OpenSSL 1.1
+    "pyramid==2": ["pyramid==2", "setuptools<80"],  # it imports pkg_resources
+}
+# Each of these libraries requires one exact version of its part.
+COMPILED_PARTS = {"psycopg": "psycopg-binary", "pydantic": "pydantic-core"}
 
 nox.options.envdir = ENVIRONMENTS
 nox.options.default_venv_backend = "uv|virtualenv"
@@ -112,23 +141,6 @@ def interpreters(session: nox.Session) -> None:
     session.run(*PYTEST, *IN_PARALLEL, *NO_CACHE, *tests)
 
 
-@nox.session(python=PYTHONS[0], requires=["find-python(version='{python}')"])
-def lowest(session: nox.Session) -> None:
-    """Test the oldest Python with the lowest declared versions of the core dependencies, hiredis and pika."""
-    project = PYPROJECT["project"]
-    pins = [requirement.replace(">=", "==", 1) for requirement in project["dependencies"]]
-    for extra, driver in (("redis", "hiredis"), ("amqp", "pika")):
-        (requirement,) = (line for line in project["optional-dependencies"][extra] if line.startswith(driver))
-        pins.append(requirement.replace(">=", "==") + ".*")
-
-    # The pinned tools may need newer versions of those.
-    _install(session, *TEST_REQUIREMENTS, *pins, constraints=os.devnull)
-
-    further_tests = ("tests/conformance/test_redis.py", "tests/integration/cli/test_cli.py")
-    tests = session.posargs or (*INTERPRETER_TESTS, *further_tests)
-    session.run(*PYTEST, *IN_PARALLEL, *NO_CACHE, *tests)
-
-
 @nox.session(name="find-python", python=False)
 @nox.parametrize("version", PYTHONS)
 def find_python(session: nox.Session, version: str) -> None:
@@ -147,6 +159,72 @@ def find_python(session: nox.Session, version: str) -> None:
         session.run_install("micromamba", "create", *options, f"python={version}")
     except CommandFailed:
         session.skip(f"micromamba is missing, or could not fetch Python {version}")
+
+
+# ---------------------------------------------------------------- the lowest declared versions
+
+
+@nox.session(python=PYTHONS[0], requires=["find-python(version='{python}')"])
+def lowest(session: nox.Session) -> None:
+    """Run the unit tests with the lowest versions of the core dependencies, hiredis and pika."""
+    # The pinned tools may need newer versions of those.
+    _install(session, *TEST_REQUIREMENTS, *_lowest_core(), *_lowest_of("amqp", "redis"), constraints=os.devnull)
+
+    further_tests = ("tests/conformance/test_redis.py", "tests/integration/cli/test_cli.py")
+    tests = session.posargs or (*INTERPRETER_TESTS, *further_tests)
+    session.run(*PYTEST, *IN_PARALLEL, *NO_CACHE, *tests)
+
+
+@nox.session(name="lowest-main", python=PYTHONS[0], requires=["find-python(version='{python}')"])
+def lowest_main(session: nox.Session) -> None:
+    """Send and run tasks with the lowest versions of the main drivers, the frameworks and the console's libraries."""
+    pins = [*_lowest_core(), *_lowest_of(*MAIN_EXTRAS)]
+    requirements = ("-e", ".", "-e", "./conformance", "-r", "tests/lowest/requirements.txt")
+    _install(session, *requirements, *pins, constraints=_constraints_beside(session, pins))
+
+    # SQLAlchemy 1.4 cannot use psycopg 3.
+    overlay_pins = [*_lowest_of(*OVERLAID_EXTRAS), "psycopg2-binary==2.9.10"]
+    constraints = _constraints_beside(session, [*overlay_pins, "starlette"])
+    overlay = _install_overlay(session, "older", *overlay_pins, constraints=constraints)
+
+    # Old libraries warn of what their own dependencies have deprecated since.
+    pytest = (*PYTEST, *NO_CACHE, "-W", "ignore::DeprecationWarning")
+    session.run(*pytest, *(session.posargs or MAIN_TESTS))
+    session.run(*pytest, *(session.posargs or OVERLAID_TESTS), env={"PYTHONPATH": str(overlay)})
+
+
+# Pydantic AI needs Python 3.11.
+@nox.session(name="lowest-extras", python="3.11", requires=["find-python(version='{python}')"])
+def lowest_extras(session: nox.Session) -> None:
+    """Import and configure each further extra with the lowest versions of its libraries."""
+    _install(session, "-e", ".")
+
+    for extra in EXTRAS:
+        pins = _lowest_of(extra)
+        if pins and extra not in (*MAIN_EXTRAS, *OVERLAID_EXTRAS):
+            _install_overlay(session, extra, *pins, constraints=os.devnull)
+
+    tests = session.posargs or ["tests/lowest/test_extras.py"]
+    session.run(sys.executable, "-m", "pytest", "-q", *tests, external=True)
+
+
+def _lowest_core() -> list[str]:
+    """Return the core dependencies, pinned to their minimums."""
+    return [requirement.replace(">=", "==", 1) for requirement in PYPROJECT["project"]["dependencies"]]
+
+
+def _lowest_of(*extras: str) -> list[str]:
+    """Return the libraries of these extras, pinned to their minimums: ``pika==1.3`` for ``pika>=1.3``."""
+    requirements = [requirement for extra in extras for requirement in EXTRAS[extra]]
+    pins = [each.replace(">=", "==", 1) for each in requirements if not each.startswith("celeriac[")]
+    return [installed for pin in pins for installed in SUBSTITUTES.get(pin, [pin])]
+
+
+def _constraints_beside(session: nox.Session, pins: Collection[str]) -> str:
+    """Return a file with the pins of .venv for all libraries but these, so that a new release changes no verdict."""
+    names = {re.split(r"[\[=;]", pin)[0] for pin in pins}  # "psycopg" for "psycopg[binary]==3.1.18"
+    compiled_parts = {part for name, part in COMPILED_PARTS.items() if name in names}
+    return _constraints_without(session, DEV_CONSTRAINTS, names | compiled_parts)
 
 
 # ---------------------------------------------------------------- PyPy
@@ -204,11 +282,16 @@ def _add_to_path(folder: Path) -> None:
 
 def _install_on_pypy(session: nox.Session, *requirements: str, constraints: str) -> None:
     """Install Celeriac, its substitute for msgspec and the requirements, with the pins that apply to PyPy."""
-    pins = Path(constraints).read_text().splitlines(keepends=True)
-    pypy_constraints = Path(session.virtualenv.location, "constraints.txt")
-    pypy_constraints.write_text("".join(pin for pin in pins if pin.partition("==")[0] not in UNPINNED_ON_PYPY))
+    pypy_constraints = _constraints_without(session, constraints, UNPINNED_ON_PYPY)
+    _install(session, "-e", "./pypy", "-e", ".", *requirements, constraints=pypy_constraints)
 
-    _install(session, "-e", "./pypy", "-e", ".", *requirements, constraints=str(pypy_constraints))
+
+def _constraints_without(session: nox.Session, constraints: str, names: Collection[str]) -> str:
+    """Copy a file of pins into the environment without those of some libraries, and return the path of the copy."""
+    pins = Path(constraints).read_text().splitlines(keepends=True)
+    copy = Path(session.virtualenv.location, "constraints.txt")
+    copy.write_text("".join(pin for pin in pins if pin.partition("==")[0] not in names))
+    return str(copy)
 
 
 def _install_or_leave_out(session: nox.Session, *requirements: str, constraints: str) -> None:
@@ -241,6 +324,24 @@ def _install(session: nox.Session, *requirements: str, constraints: str = DEV_CO
     has_run = _run_installer(session, arguments)
     if has_run:
         stamp.write_text(digest)
+
+
+def _install_overlay(session: nox.Session, name: str, *requirements: str, constraints: str) -> Path:
+    """Install the requirements into a folder of their own. On the PYTHONPATH, it hides the environment's versions."""
+    folder = Path(session.virtualenv.location, "overlays", name).absolute()
+    arguments = ("--target", str(folder), "--constraint", constraints, *requirements)
+    stamp = folder / ".installed"
+    digest = _digest(arguments)
+    is_current = stamp.exists() and stamp.read_text() == digest
+    if is_current:
+        return folder
+
+    # pip would leave the files of other versions in the folder.
+    shutil.rmtree(folder, ignore_errors=True)
+    has_run = _run_installer(session, arguments)
+    if has_run:
+        stamp.write_text(digest)
+    return folder
 
 
 def _run_installer(session: nox.Session, arguments: tuple[str, ...]) -> bool:

@@ -27,7 +27,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@e797f83bcb11b83ae66e0230d6156d7c80228e7c # v6.0.0
         with:
-          python-version: ${{ matrix.python }}
+          # The lowest libraries are tested on 3.10. The last version becomes the default.
+          python-version: |
+            3.10
+            ${{ matrix.python }}
       - name: Install the servers
         run: sudo .ci/servers
       - name: make test-all, where a missing server is a failure

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from celeriac import Celeriac
-from support.paths import AS_MACOS, IS_AS_MACOS, SOURCE
+from support.paths import SOURCE
 from support.processes import Process, start_python
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Worker
@@ -47,7 +47,8 @@ class SampleProject:
         self.folder = folder
         self.python = str(python or sys.executable)
         inherited = {name: value for name, value in os.environ.items() if not name.startswith(("CELERY", "DJANGO"))}
-        paths = [SOURCE, folder, AS_MACOS] if IS_AS_MACOS else [SOURCE, folder]
+        # The run's own PYTHONPATH may select the paths of macOS, or the lowest versions of libraries.
+        paths = [SOURCE, folder, *filter(None, [os.environ.get("PYTHONPATH")])]
         self.environment = {**inherited, "PYTHONPATH": os.pathsep.join(map(str, paths)), **(environment or {})}
         self.app = Celeriac("client", broker=f"sqlite:///{folder}/celeriac.db", set_as_current=False)
         self.processes: dict[str, Process] = {}

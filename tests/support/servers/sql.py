@@ -31,17 +31,20 @@ _AS_NOBODY = (
 """These servers refuse to run as root."""
 _END_WAITING_COMMITS = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
+# SQLAlchemy 1.4 does not know psycopg 3.
+_POSTGRES_DRIVER = "psycopg2" if sa.__version__.startswith("1.") else "psycopg"
+
 
 @lru_cache
 def _engine(url: str) -> sa.Engine:
     """Return an engine that keeps no connection. A new one would first ask the server about its version and settings."""
-    return sa.create_engine(url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
+    return sa.create_engine(url, poolclass=sa.pool.NullPool, isolation_level="AUTOCOMMIT")
 
 
 def sql(url: str, statement: str, **parameters: Any) -> list[tuple[Any, ...]]:
     """Run one statement on a connection of its own, commit it and return its rows. Our tables need no schema."""
     url = url.removeprefix("db+").removeprefix("sqla+")
-    url = url.replace("mysql:", "mysql+pymysql:", 1).replace("postgresql:", "postgresql+psycopg:", 1)
+    url = url.replace("mysql:", "mysql+pymysql:", 1).replace("postgresql:", f"postgresql+{_POSTGRES_DRIVER}:", 1)
     with _engine(url).connect() as conn:
         needs_path = url.startswith("postgresql") and "celeriac_" in statement and "celeriac." not in statement
         if needs_path:  # a pooler accepts no search path at the login, and would keep that of a session
@@ -221,7 +224,7 @@ class MariaDbServer(SqlServer):
     @contextmanager
     def tables_locked(self) -> Iterator[None]:
         """Hold the lock of a backup, for which every write waits."""
-        engine = sa.create_engine(self.root.replace("mysql:", "mysql+pymysql:"), poolclass=sa.NullPool)
+        engine = sa.create_engine(self.root.replace("mysql:", "mysql+pymysql:"), poolclass=sa.pool.NullPool)
         with engine.connect() as conn:
             conn.exec_driver_sql("FLUSH TABLES WITH READ LOCK")
             yield
