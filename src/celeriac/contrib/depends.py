@@ -7,7 +7,8 @@ under a signature of its own, whose names cannot collide: ``argument_tenant`` fo
 ``dependency_7`` for the value of one `Depends`.
 
 fast-depends also asks only the outermost callable whether to await or enter it, while FastAPI looks behind partials and
-decorators. So each dependency is called through an *opener*: a function of this module that has the dependency's kind.
+decorators. So each dependency is called through a *dependency caller*: a function of this module that has the
+dependency's kind.
 """
 
 from __future__ import annotations
@@ -129,7 +130,7 @@ class _Kind(Enum):
 class _Translated(partial[Any]):
     """A function that takes its values by keys. As a `partial`, it still shows whether it is a generator or a coroutine.
 
-    It is made from the task's function, or from an opener and its dependency.
+    It is made from the task's function, or from a dependency caller and its dependency.
 
     Attributes:
         declared: The signature of the task's function, or of the dependency.
@@ -167,7 +168,7 @@ class _Translator:
             translated = _Translated(function)
             translated.declared = _signature(function)
         else:
-            translated = _Translated(self._opener(function), function)
+            translated = _Translated(self._dependency_caller(function), function)
             translated.declared = _dependency_signature(function)
 
         translated.names = {}
@@ -181,13 +182,13 @@ class _Translator:
         self._translations[function, use_cache] = translated
         return translated
 
-    def _opener(self, dependency: Callable[..., Any]) -> Callable[..., Any]:
-        """Return the opener for the kind of the outermost layer that is not plain. A plain layer passes a value on."""
+    def _dependency_caller(self, dependency: Callable[..., Any]) -> Callable[..., Any]:
+        """Return the dependency caller for the outermost layer that is not plain, since a plain one only passes on."""
         kinds = [kind for kind in map(_own_kind, _layers(dependency)) if kind is not _Kind.PLAIN]
         if not kinds:
             return _call
         if kinds[0] is _Kind.GENERATOR:
-            return self._generator_opener(dependency)
+            return self._generator_caller(dependency)
 
         wraps_generator = _Kind.GENERATOR in kinds or _Kind.ASYNC_GENERATOR in kinds
         if kinds[0] is _Kind.COROUTINE and wraps_generator:
@@ -197,7 +198,7 @@ class _Translator:
             raise self._refusal(dependency, "is asynchronous", "Write the task as `async def`")
         return _await if kinds[0] is _Kind.COROUTINE else _aenter
 
-    def _generator_opener(self, dependency: Callable[..., Any]) -> Callable[..., Any]:
+    def _generator_caller(self, dependency: Callable[..., Any]) -> Callable[..., Any]:
         if self._is_asynchronous:
             return _enter_on_thread
 
