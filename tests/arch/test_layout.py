@@ -49,4 +49,4 @@ def test_tiers_share_helpers_only_through_the_support_package():
 def test_continuous_integration_runs_every_file_outside_the_folders_with_a_target_of_their_own():
     lists = re.findall(r"^(?:UNIT|INTEGRATION) := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)
     in_tiers = {folder.removeprefix("tests/") for folders in lists for folder in folders.split()}
-    assert set(TIERS) - in_tiers == {"browser", "ecosystem", "hosts", "proof", "pypy", "release"}
+    assert set(TIERS) - in_tiers == {"browser", "ecosystem", "hosts", "lowest", "proof", "pypy", "release"}
