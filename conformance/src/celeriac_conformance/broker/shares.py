@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from itertools import groupby
+from string import ascii_lowercase
 from typing import Any, cast
 
 import pytest
@@ -115,6 +116,32 @@ class BrokerShareTests(LaneTestBase):
         self.share(*(name for letter in "abcde" for name in _many(letter, 30)))
         self.lanes.skip_lanes(frozenset(map(_fair_lane, "bd")))
         assert Counter(_turns(self.served(36, limit=4))) == {("a", 3): 6, ("c", 1): 6, ("e", 2): 6}
+
+    @pytest.mark.parametrize("sizes", [(12,), (12, 16)], ids=["one limit", "two limits"])
+    @pytest.mark.parametrize("surplus", [0, 2])
+    def test_lanes_that_are_skipped_and_reopened_together_take_turns(self, sizes: Sequence[int], surplus: int) -> None:
+        """Each limit of a node reopens all its lanes, takes a few messages, hands back a surplus, and skips the lanes."""
+        groups = [
+            frozenset(lane_within(f"limit::task{at}:digest", _fair_lane(letter)) for letter in ascii_lowercase[:size])
+            for at, size in enumerate(sizes)
+        ]
+        self.lanes.skip_lanes(frozenset().union(*groups))
+        lanes = [lane for group in groups for lane in sorted(group)]
+        self.broker.publish([self.message(f"m{at}", lane=lane) for at, lane in enumerate(lanes * 6)])
+
+        served: dict[frozenset[str], list[str]] = {group: [] for group in groups}
+        for round_number in range(8):
+            for group in groups:
+                if round_number % 2:
+                    self.only()  # in the other rounds, no claim has passed the lanes that were served last
+                self.lanes.reopen_lanes(group)
+                got = self.claimed(4 + surplus, limit=4 + surplus)
+                served[group] += [each.message.lane for each in got[:4]]
+                self.broker.settle([Settlement(each.receipt, Requeue()) for each in got[4:]])
+                self.lanes.skip_lanes(group)
+
+        for group, order in served.items():
+            assert set(order[: len(group)]) == set(order[len(group) : 2 * len(group)]) == group
 
     def test_the_lane_of_a_limit_has_the_weight_of_its_fair_lane(self) -> None:
         self.weigh(a=3)

@@ -14,10 +14,12 @@ or sublane that has left a gap is empty, and the next round goes on without it.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from math import inf
 from typing import Any, Generic, NamedTuple, TypeVar
+
+from celeriac.adapters.base.limit_rounds import LimitRounds
 
 REMEMBERED_MAX = 50_000
 """The most lanes or messages about which a consumer remembers one thing."""
@@ -61,15 +63,17 @@ class KeyedTurns(Generic[_Lane]):
 
     Args:
         just_before: Returns a value after which a lane comes next, in the order in which the store sorts lanes.
+        limit_of: Returns the `enclosing_limit` of a lane.
     """
 
-    def __init__(self, just_before: Callable[[_Lane], _Lane]) -> None:
+    def __init__(self, just_before: Callable[[_Lane], _Lane], limit_of: Callable[[_Lane], str]) -> None:
         self.last: dict[Hashable, _Lane] = {}
         """By source, the lane after which the next claim begins."""
         self.begun: dict[Hashable, tuple[_Lane, int]] = {}
         """By source, the lane whose turn goes on, and how many messages it has had."""
         self.next_sublanes: dict[tuple[Hashable, _Lane], int] = {}
         """By source and lane, the sublane from which the next claim searches. The default is 0."""
+        self.rounds = LimitRounds(limit_of)
 
         self.used_before: dict[int | str, int] = {}
         """By the id of a recently claimed message, how many preceded it in its turn. The default is 0."""
@@ -79,6 +83,11 @@ class KeyedTurns(Generic[_Lane]):
         self._just_before = just_before
         self._given_back: dict[Hashable, set[_Lane]] = {}
         """By source, the lanes of the messages that were given back since the last claim."""
+
+    def reopen(self, limits: Iterable[str]) -> None:
+        """Record that lanes are no longer skipped, given the `enclosing_limit` of each."""
+        self.rounds.reopen(limits)
+        forget_oldest(self.rounds.by_limit)
 
     def end_turn(self, source: Hashable, lane: _Lane) -> None:
         """Let the lane after this one go next."""
@@ -98,6 +107,7 @@ class KeyedTurns(Generic[_Lane]):
         """
         used = self.used_before.pop(message_id, 0)
         sublane = self.sublane_of.pop(message_id, None)
+        self.rounds.give_back(source, lane)
 
         lanes = self._given_back.setdefault(source, set())
         if not lanes:
@@ -203,6 +213,8 @@ class KeyedClaim(Generic[_Lane, _Row]):
         self._read_sublanes = read_sublanes
         self._id_of = id_of
 
+        if turns.rounds.by_limit:
+            lanes = self._unserved_first(lanes)
         self._lanes: _Circle[_Lane, _Row] = _Circle(self._noting_nested(lanes), turns.begun.get(source))
         self._nested: set[_Lane] = set()
         """The lanes read so far that have sublanes."""
@@ -214,6 +226,18 @@ class KeyedClaim(Generic[_Lane, _Row]):
         self._owed: dict[_Lane, int] = {}
         self._received: dict[_Lane, list[_Row]] = {}
         self._sublane_shares: dict[_Lane, dict[int, int]] = {}
+
+    def _unserved_first(self, lanes: Iterator[ReadyLane]) -> Iterator[ReadyLane]:
+        """Yield the lanes, but those last that have had their turn in the round of their limit."""
+        begun = self._turns.begun.get(self._source)
+        passed: list[ReadyLane] = []
+        for lane in lanes:
+            is_in_turn = begun is not None and begun[0] == lane.key
+            if not is_in_turn and self._turns.rounds.passes_over(self._source, lane.key):
+                passed.append(lane)
+            else:
+                yield lane
+        yield from passed
 
     def _noting_nested(self, lanes: Iterator[ReadyLane]) -> Iterator[ReadyLane]:
         for lane in lanes:
@@ -316,6 +340,10 @@ class KeyedClaim(Generic[_Lane, _Row]):
         turns.end_turn(self._source, lane)
         if lane in self._lanes.filled and used + 1 < self._lanes.filled[lane].weight:
             turns.continue_turn(self._source, lane, used + 1)
+
+        if turns.rounds.by_limit:
+            for served, used_before, _ in self._dealt:
+                turns.rounds.note_served(self._source, served, begins_turn=not used_before)
 
         turns.used_before |= {self._id_of(row): used for _, used, row in self._dealt if used}
         for remembered in (turns.used_before, turns.sublane_of, turns.next_sublanes):

@@ -1,0 +1,90 @@
+"""Which lanes of a limit have had their turn, for the consumers of SQL and SQLite.
+
+Under a limit, each tenant has a lane. A node reopens all these lanes, takes a few messages, and skips the lanes again.
+A consumer has only one position among all lanes of a queue (`turns.py`), and other lanes move that position meanwhile.
+After each reopening the same tenants could thus come first, and the others would never start.
+
+A consumer therefore remembers which lanes it has served in the limit's *round*, in which each lane has one turn. After a
+reopening, claims pass over those lanes until the others have had their turns. The next round begins when a claim finds
+no other lane, or when the position has gone once around the queue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable
+from typing import Generic, TypeVar
+
+_Lane = TypeVar("_Lane")
+
+
+class _Round(Generic[_Lane]):
+    """The present round of one limit, in one queue and priority."""
+
+    def __init__(self) -> None:
+        self.served: set[_Lane] = set()
+        self.passed: set[_Lane] | None = None
+        """The served lanes that claims have passed over since the last reopening, or None if they pass over none."""
+        self.has_advanced = False
+        """Whether a lane was served since the last reopening."""
+
+
+class LimitRounds(Generic[_Lane]):
+    """The rounds of the limits whose lanes one consumer has reopened. A `source` is a queue and a priority.
+
+    Args:
+        limit_of: Returns the `enclosing_limit` of a lane.
+    """
+
+    def __init__(self, limit_of: Callable[[_Lane], str]) -> None:
+        self._limit_of = limit_of
+        self.by_limit: dict[str, dict[Hashable, _Round[_Lane]]] = {}
+        """By the lane of a limit and by source."""
+
+    def reopen(self, limits: Iterable[str]) -> None:
+        """Let the rounds of these limits go on where they were interrupted."""
+        for limit in set(limits) - {""}:
+            # A new entry is the last to be forgotten.
+            rounds = self.by_limit[limit] = self.by_limit.pop(limit, {})
+            for interrupted in rounds.values():
+                # Otherwise a limit that is reopened often would never be found to have gone around.
+                if interrupted.has_advanced:
+                    interrupted.passed = set()
+                    interrupted.has_advanced = False
+
+    def passes_over(self, source: Hashable, lane: _Lane) -> bool:
+        """Return whether a lane that a claim has reached must wait for the other lanes of its limit."""
+        present = self._round_of(source, lane)
+        if present is None or present.passed is None or lane not in present.served:
+            return False
+
+        has_gone_around = lane in present.passed
+        if has_gone_around:
+            present.passed = None
+            return False
+        present.passed.add(lane)
+        return True
+
+    def note_served(self, source: Hashable, lane: _Lane, *, begins_turn: bool) -> None:
+        """Record that a message of a lane was claimed. The second turn of a lane begins the next round."""
+        present = self._round_of(source, lane)
+        if present is None:
+            return
+
+        if begins_turn and lane in present.served:
+            present.served.clear()
+            present.passed = None
+        present.served.add(lane)
+        present.has_advanced = True
+
+    def give_back(self, source: Hashable, lane: _Lane) -> None:
+        """Record that a lane has not had its turn after all."""
+        if present := self._round_of(source, lane):
+            present.served.discard(lane)
+
+    def _round_of(self, source: Hashable, lane: _Lane) -> _Round[_Lane] | None:
+        rounds = self.by_limit.get(self._limit_of(lane))
+        if rounds is None:
+            return None
+        if source not in rounds:
+            rounds[source] = _Round()
+        return rounds[source]
