@@ -7,7 +7,8 @@ is in `adapters/simple/`. Read `errors.py` first, which has the errors that adap
 and `left_behind.py`, which reads the notes of `lasting.py`. `state.py` and `state_failures.py` keep revocations, pauses
 and failures in the state store, for the brokers that cannot hold them. `key_value.py` has the base classes of result
 stores that consist of keys and values. `turns.py` and `limit_rounds.py` share out a claim among the lanes of SQL and
-SQLite. `channels.py` receives the notifications of new keys on Redis and PostgreSQL.
+SQLite. `channels.py` receives the notifications of new keys on Redis and PostgreSQL. `locks.py` and `green.py` keep
+the work of other threads and greenlets from counting against a timeout.
 
 Terms
 -----

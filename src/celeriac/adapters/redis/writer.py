@@ -35,6 +35,7 @@ from msgspec import Struct
 
 from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.green import step_timeout_s
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -212,7 +213,7 @@ class MessageWriter:
         if len(sends) > 1 or (sends[0].needs_script and self.needs_declaration(sends[0])):
             deadline = time.monotonic() + timeout_s
             self._declare_apart(sends, timeout_s)
-            timeout_s = max(deadline - time.monotonic(), 0.001)
+            timeout_s = max(step_timeout_s(deadline), 0.001)
         plan = self.plan(request)
         self.judge(request, plan, self.shared.write(plan.commands, timeout_s, plan.data))
 

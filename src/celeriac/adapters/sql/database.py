@@ -10,10 +10,12 @@ that reaches it (`deadlines.py`). Such a call is said to have expired.
 from __future__ import annotations
 
 import inspect
+import math
 import random
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import wait
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar, cast
@@ -31,6 +33,7 @@ from celeriac._core.system.files import create_database_file
 from celeriac._core.system.fork import after_fork_each
 from celeriac._core.system.sockets import wait_readable
 from celeriac.adapters.base.errors import MissingDriver, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.green import is_green
 from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S, load_credential_provider, parse_seconds_option
 from celeriac.adapters.base.server_order import close_unused
 from celeriac.adapters.sql import dialects, hosts
@@ -62,6 +65,8 @@ _RECYCLE_S = 3600
 """As in the default of ``database_engine_options``, so that a broker and a backend can share their connections."""
 _ATTEMPTS_MAX = 10
 _CONFLICT_PAUSE_S = 0.005
+_GREEN_CONNECT_S = 30
+"""For how long an attempt to connect may go on in a green process, where other greenlets can hold it up."""
 _PING_AFTER_S = 2.0
 """A connection that was idle for longer is tested before use, because the server may have closed it."""
 _PING = sa.select(sa.literal_column("1", sa.Integer))
@@ -544,9 +549,15 @@ def _connect(
     left_s = timeout_s if call is None else call.left_s
     # Without a limit, as in an atomic task, the caller waits for a pooler and abandons no connection.
     needs_greeting = call is not None and dialect.name == POSTGRESQL
-    connect = partial(greeter.connect, log_in, time.monotonic() + left_s) if needs_greeting else log_in
-
     several = hosts.hosts_in(kwargs) if dialect.driver in LIBPQ_DRIVERS else []
+
+    # Of the limits on a connect, only that of the call leaves out the time in which other greenlets block the process.
+    may_be_held_up = call is not None and not several and is_green()
+    attempt_s = max(left_s, _GREEN_CONNECT_S) if may_be_held_up else left_s
+    if may_be_held_up and dialect.driver == "psycopg":
+        kwargs = {**kwargs, "connect_timeout": math.ceil(attempt_s)}
+    connect = partial(greeter.connect, log_in, time.monotonic() + attempt_s) if needs_greeting else log_in
+
     if several:
         host, connection = hosts.connect_to_any(several, kwargs, connect, left_s, dialect.dbapi.OperationalError)
         record.info["host"] = host
@@ -556,6 +567,8 @@ def _connect(
         return connect(kwargs)
     # The drivers' own timeouts are whole seconds, and leave out the name lookup or the login.
     future = run_within(left_s, partial(connect, kwargs), "sql-connect")
+    while may_be_held_up and not future.done() and call.left_s > 0:
+        wait([future], call.left_s)
     if future.done():
         return future.result()
     future.add_done_callback(close_unused)

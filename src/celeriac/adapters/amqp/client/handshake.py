@@ -18,6 +18,7 @@ from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT, Event, FrameParser, Method
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
+from celeriac.adapters.base.green import step_timeout_s
 from celeriac.adapters.base.tls import tls_error
 
 FRAME_MIN_BYTES = 4096
@@ -145,9 +146,11 @@ class _HandshakeIO:
             data = self._sock.read(self._left())
             if data is not None:
                 self.rest.extend(self._parser.feed(data))
+            elif time.monotonic() >= self._deadline:
+                raise TimeoutError
 
     def _left(self) -> float:
-        left_s = self._deadline - time.monotonic()
+        left_s = step_timeout_s(self._deadline)
         if left_s <= 0:
             raise TimeoutError
         return left_s

@@ -17,6 +17,7 @@ from typing import Any, Literal
 
 from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
+from celeriac.adapters.base.green import step_timeout_s
 from celeriac.adapters.redis.client.cluster import parse_slots, prefix_slot
 from celeriac.adapters.redis.client.errors import (
     InvalidReply,
@@ -419,7 +420,7 @@ def _parse_version(version: str) -> tuple[int, int] | None:
 
 
 def _remaining(deadline: float, where: str) -> float:
-    remaining_s = deadline - time.monotonic()
+    remaining_s = step_timeout_s(deadline)
     if remaining_s <= 0:
         raise connection_error(f"{where} could not be reached in time", maybe_done=False)
     return remaining_s

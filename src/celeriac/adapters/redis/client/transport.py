@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from celeriac._core.system.sockets import NATIVE_DONT_WAIT, connect_unix, pack_timeout, tune_tcp, wait_readable
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.green import step_timeout_s
 from celeriac.adapters.base.tls import TlsOptions, handshake_error, tls_error
 from celeriac.adapters.redis.client import resp
 from celeriac.adapters.redis.client.errors import InvalidReply, ServerError, connection_error, translate_error
@@ -224,7 +225,7 @@ class RedisTransport:
                 # The clock is first read when a reply has to be waited for. Each byte received extends the deadline.
                 if not deadline:
                     deadline = time.monotonic() + timeout_s
-                elif time.monotonic() > deadline:
+                elif step_timeout_s(deadline) < 0:
                     raise TimeoutError
                 deadline += self._fill(timeout_s) / _SLOWEST_BYTES_PER_S
         except BaseException as exc:
