@@ -4,7 +4,7 @@ Under a limit, each tenant has a lane. A node reopens all these lanes, takes a f
 A consumer has only one position among all lanes of a queue (`turns.py`), and other lanes move that position meanwhile.
 After each reopening the same tenants could thus come first, and the others would never start.
 
-A consumer therefore remembers which lanes it has served in the limit's *round*, in which each lane has one turn. After a
+A consumer therefore remembers which lanes it has served in the limit's round, in which each lane has one turn. After a
 reopening, claims pass over those lanes until the others have had their turns. The next round begins when a claim finds
 no other lane, or when the position has gone once around the queue.
 """
