@@ -40,6 +40,61 @@ def test_a_decimal_precision_from_the_first_task_stays(app: Celeriac) -> None:
     assert [call(app, "use_lazy_setup") for _ in range(2)] == [50, 50]
 
 
+BATCH_SOURCE = """
+import decimal
+import os
+from contextvars import ContextVar
+
+from flask import Flask
+
+from celeriac import Celeriac, Pool, signals
+
+app = Celeriac("jobs")
+tenant = ContextVar("tenant", default=None)
+signals.worker_process_init.connect(lambda **_: tenant.set("start"), weak=False)
+gpu = Pool("gpu", preload=lambda: None, processes=1)
+if os.environ["PUSH"]:
+    Flask("shop").app_context().push()
+
+
+def swap(name):
+    seen = tenant.get(), decimal.getcontext().prec
+    tenant.set(name)
+    decimal.setcontext(decimal.Context(prec=50))
+    return seen
+
+
+def plain(names):
+    return [swap(name) for name in names]
+
+
+async def awaited(names):
+    return plain(names)
+
+
+app.batch_task(name="jobs.plain", size=1, wait=1)(plain)
+app.batch_task(name="jobs.awaited", size=1, wait=1)(awaited)
+app.batch_task(name="jobs.preloaded", size=1, wait=1, preload=lambda: None)(plain)
+app.batch_task(name="jobs.pooled", size=1, wait=1, pool=gpu)(plain)
+app.task(name="jobs.beside", pool=gpu)(swap)
+"""
+
+
+@pytest.mark.proof_variants("threads|flask")
+@pytest.mark.parametrize(("pool", "push"), [("prefork", ""), ("threads", ""), ("prefork", "flask")])
+def test_the_variables_of_a_batch_begin_as_at_the_start_and_end_with_it(tmp_path: Path, pool: str, push: str) -> None:
+    (tmp_path / "jobs.py").write_text(BATCH_SOURCE)
+    with closing(Site(tmp_path, environment={"PUSH": push})) as site:
+        site.start_worker("-P", pool, "-c", "1")
+        seen = {
+            task: [site.send(task, tenant).get(timeout=20 * SCALE) for tenant in ("acme", "globex")]
+            for task in ("plain", "awaited", "preloaded", "pooled", "beside")
+        }
+
+    assert {task: [tenant for tenant, _ in runs] for task, runs in seen.items()} == dict.fromkeys(seen, ["start"] * 2)
+    assert [task for task, runs in seen.items() if runs[1][1] != 50] == ["awaited"]  # like any coroutine task
+
+
 RENEWING_SOURCE = """
 import os
 

@@ -135,7 +135,7 @@ class _Buffering(TaskInternals):
 
         batching = self.policy.batch
         assert batching is not None
-        return BatchBuffer(self.task, run_batch, batching.size)
+        return BatchBuffer(self.task, run_batch, batching.size, keeps_variables=True)
 
 
 @cache

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable
-from contextvars import copy_context
 
 from celeriac._core.execution.main_thread import main_thread
 from celeriac._core.execution.thread_interrupts import ThreadShield
@@ -19,6 +18,7 @@ from celeriac._core.pools.channel import NodeChannel
 from celeriac._core.pools.executor import MakeRunner, ThreadExecutor, ThreadSlot
 from celeriac._core.pools.hosts import SOFT_SIGNAL, Performer
 from celeriac._core.pools.slots import SlotRegistry
+from celeriac._core.pools.variables import JobContexts
 from celeriac._core.system.signals import signal_main_thread
 from celeriac._core.wire.ipc import JobFrame
 
@@ -41,7 +41,7 @@ class MainThreadExecutor(ThreadExecutor):
         call_on_loop: Callable[[Callable[[], None]], None],
     ) -> None:
         super().__init__(channel, registry, make_runner, threads_max=1)
-        self.isolate = _in_copied_context
+        self.isolate = _in_own_context
         self._call_on_loop = call_on_loop
         self._thread_id = threading.get_ident()
 
@@ -136,6 +136,6 @@ class MainThreadExecutor(ThreadExecutor):
             shields.mine = own_shield
 
 
-def _in_copied_context(perform: Performer, job: JobFrame) -> JobResult:
+def _in_own_context(perform: Performer, job: JobFrame) -> JobResult:
     """Perform a job with the context variables that the preload has set, and without those of earlier jobs."""
-    return copy_context().run(perform, job)
+    return JobContexts(may_share=False).wrap(perform)(job)

@@ -101,7 +101,7 @@ class PreforkHost:
     def __init__(self, sockets: Sockets, slot_ref: SlotRef, perform: Performer, limits: ChildLimits) -> None:
         self._data, self._control = sockets
         self._slot_table, self._record = slot_ref
-        self._contexts = JobContexts()
+        self._contexts = JobContexts(may_share=True)
         self._perform = perform
         self._limits = limits
         self._is_limited = limits != ChildLimits()

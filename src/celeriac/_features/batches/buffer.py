@@ -28,6 +28,8 @@ from celeriac._core.model.runs.exception_groups import ungrouped
 from celeriac._core.model.runs.handed_back import HandedBack
 from celeriac._core.model.runs.run import Usage
 from celeriac._core.model.runs.task_exit import TimeLimitExit, reported_error
+from celeriac._core.pools.variables import JobContexts, set_start_values
+from celeriac._core.runtime.django_threads import adopt_locals
 
 _POLL_S = 0.2
 """How often a buffer with messages checks whether the worker is shutting down."""
@@ -140,6 +142,16 @@ def _items_of(members: Sequence[_Member]) -> BatchItems:
     return BatchItems([member.item for member in members], [member.run for member in members])
 
 
+def _new_thread() -> Executor:
+    """Return a thread for plain bodies, which has the context variables of the process's start."""
+
+    def prepare() -> None:
+        set_start_values()
+        adopt_locals()
+
+    return ThreadPoolExecutor(1, "batch", initializer=prepare)
+
+
 class BatchBuffer:
     """The messages of one task that wait in this process. Their batches run one at a time.
 
@@ -147,12 +159,16 @@ class BatchBuffer:
         task: The task.
         body: Processes a batch. It is awaited if the task runs on the loop, and otherwise called on a thread.
         size: The most items in a batch.
+        keeps_variables: Whether the context variables that a plain body sets reach the next batch, as in Celery.
     """
 
-    def __init__(self, task: Any, body: Callable[[BatchItems], Any], size: int) -> None:
+    def __init__(
+        self, task: Any, body: Callable[[BatchItems], Any], size: int, *, keeps_variables: bool = False
+    ) -> None:
         self._task = task
         self._body = body
         self._size = size
+        self._plain_body = self._call_body if keeps_variables else JobContexts(may_share=False).wrap(self._call_body)
         self._waiting: dict[asyncio.Future[Any], _Member] = {}
         """The items that are in no batch yet, oldest first, each under the future that gets its outcome."""
         self._running: dict[asyncio.Future[Any], _Member] = {}
@@ -164,7 +180,7 @@ class BatchBuffer:
         self._changed = asyncio.Event()
         """Wakes `_flush` to check again whether a batch is full or due."""
         self._flusher: asyncio.Task[None] | None = None
-        self._own_thread = ThreadPoolExecutor(1, "batch")
+        self._own_thread = _new_thread()
         self._call: tuple[asyncio.Future[Any], Callable[[BaseException], None]] | None = None
         """The future of the running execution of the body, and the function that raises an exception in it."""
 
@@ -235,6 +251,7 @@ class BatchBuffer:
 
     async def _flush(self) -> None:
         """Run each batch when it is full or due, until no message waits."""
+        set_start_values()  # each coroutine body runs in a copy of this context
         loop = asyncio.get_running_loop()
         while self._waiting:
             left_s = self._due_at - loop.time()
@@ -315,7 +332,7 @@ class BatchBuffer:
         else:
             call = on_thread = ThreadCall(loop, Run(self._task, Context()))
             on_thread.submitted = loop.run_in_executor(
-                self._thread, on_thread.perform, partial(self._call_body, members)
+                self._thread, on_thread.perform, partial(self._plain_body, members)
             )
             on_thread.submitted.add_done_callback(on_thread.settle)
             interrupt = on_thread.interrupt
@@ -339,7 +356,7 @@ class BatchBuffer:
             # If all items were interrupted, one of them is still waiting in `add`.
             if isinstance(call, ThreadCall):
                 main_thread.leave_behind()
-                self._own_thread = ThreadPoolExecutor(1, "batch")
+                self._own_thread = _new_thread()
                 for member in [*islice(self._running.values(), 1)] or members:
                     member.run.thread_calls = {call}
                     member.run.interrupted_by = hard_limit

@@ -64,6 +64,7 @@ from celeriac._core.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac._core.pools.slots import SlotRange
 from celeriac._core.pools.spawner import SHUTDOWN_SIGNAL
 from celeriac._core.pools.threads import ThreadsHost
+from celeriac._core.pools.variables import note_start_values
 from celeriac._core.runtime.event_loop import process_loop
 from celeriac._core.runtime.pool_process import pool_process
 from celeriac._core.runtime.signals import worker_process_init, worker_process_shutdown
@@ -286,6 +287,7 @@ def _process_signals(hostname: str, preload: Callable[[], None] | None) -> Itera
             worker_process_init.send(hostname)
             if preload is not None:
                 preload()
+        note_start_values()
 
         if "asyncio" in sys.modules and not has_green_threads():
             from celeriac._core.execution.thread_calls import (
