@@ -3,6 +3,7 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
+from functools import partial
 
 import pytest
 
@@ -80,6 +81,59 @@ def test_progress_from_a_thread_that_outlives_the_body_does_not_replace_the_outc
             stop.set()
             threads[0].join(WAIT_S)
         assert app.AsyncResult(result.id).state == "FAILURE"
+
+
+@pytest.mark.parametrize("way", ["itself", "new thread", "old context", "old context on a new thread"])
+def test_a_thread_that_outlives_its_call_reports_nothing_for_the_next_call(app, way, caplog):
+    next_call_runs = threading.Event()
+    executor = ThreadPoolExecutor(1)
+    lingering = []
+
+    def transfer(context):
+        next_call_runs.wait(WAIT_S)
+        report = partial(upload.progress, 1, 2, "acme/payroll.csv")
+        if "old context" in way:
+            report = partial(context.run, report)
+        return on_thread(report) if "new thread" in way else report()
+
+    @app.task(bind=True)
+    def upload(self, tenant):
+        if tenant == "acme":
+            lingering.append(executor.submit(transfer, copy_context()))
+            return None
+        next_call_runs.set()
+        lingering[0].result(WAIT_S)
+        return self.AsyncResult(self.request.id).info
+
+    with executor, start_worker(app):
+        upload.delay("acme").get(WAIT_S)
+        assert upload.delay("globex").get(WAIT_S) is None
+    assert len(progress_warnings(caplog)) == 1
+
+
+def test_progress_reaches_the_call_from_a_thread_of_its_thread(app):
+    @app.task(bind=True)
+    def convert(self):
+        on_thread(on_thread, self.progress, 1, 2)
+        return self.AsyncResult(self.request.id).state
+
+    with start_worker(app):
+        assert [convert.delay().get(WAIT_S) for _ in range(2)] == ["PROGRESS"] * 2
+
+
+@pytest.mark.parametrize(("has_context", "second_state"), [(False, "PENDING"), (True, "PROGRESS")])
+def test_the_thread_of_a_shared_executor_needs_the_context_after_its_first_call(app, has_context, second_state):
+    executor = ThreadPoolExecutor(1)
+
+    @app.task(bind=True)
+    def convert(self):
+        context = copy_context()
+        callback = (lambda *done: context.copy().run(self.progress, *done)) if has_context else self.progress
+        executor.submit(callback, 1, 2).result(WAIT_S)
+        return self.AsyncResult(self.request.id).state
+
+    with executor, start_worker(app):
+        assert [convert.delay().get(WAIT_S) for _ in range(2)] == ["PROGRESS", second_state]
 
 
 def test_progress_on_a_thread_with_the_context_is_stored(app):

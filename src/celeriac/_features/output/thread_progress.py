@@ -8,7 +8,7 @@ from weakref import WeakSet
 
 from celeriac._client.protocols import TaskLike
 from celeriac._core.model.runs.context import leave_run, set_current_run
-from celeriac._core.model.runs.only_slot import only_run
+from celeriac._core.model.runs.only_slot import run_of_thread
 from celeriac._features.output.run import output_of
 
 log = logging.getLogger("celeriac.worker")
@@ -17,8 +17,8 @@ _warned_tasks: WeakSet[TaskLike] = WeakSet()
 
 
 def report_from_thread(task: TaskLike, store: Callable[[], None]) -> None:
-    """Call `store` within the only run of this process, if that is a call of `task`. Otherwise warn, once for each task."""
-    run = only_run()
+    """Call `store` within the run that this thread works for, if that is a call of `task`. Otherwise warn, once per task."""
+    run = run_of_thread()
     if run is None or run.task is not task or run.is_copy:
         _warn(task)
         return
@@ -38,8 +38,9 @@ def _warn(task: TaskLike) -> None:
         return
     _warned_tasks.add(task)
     log.warning(
-        "%s: progress() stores nothing on a thread that cannot tell which call it works for. Run the task in the "
-        "prefork pool, or give the thread its context, as in executor.submit(contextvars.copy_context().run, work)",
+        "%s: progress() stores nothing on a thread that cannot tell which call it works for, because the running "
+        "call has not started it, or the process has several slots. Give the thread the task's context, as in "
+        "executor.submit(contextvars.copy_context().run, work)",
         task.name,
         extra={"action": "progress_dropped"},
     )
