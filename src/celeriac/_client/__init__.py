@@ -42,6 +42,7 @@ Retries
 When a task calls `Task.retry`, `_core/rules/retry.py` chooses the delay and checks `max_retries`. `retry.py` then
 builds the call of the retry. In a worker, that message is a follow-up: the node commits it together with the outcome of
 the run. `snooze.py` builds the call of `Task.snooze` in the same way, without counting a retry.
+`retry_after.py` reads its delay.
 
 Named pools and limits
 ----------------------

@@ -14,23 +14,25 @@ from msgspec.structs import replace
 from celeriac._client.embedded_calls import with_models
 from celeriac._client.protocols import TaskLike
 from celeriac._client.retry import call_again, note_inherited_arguments, ready_to_send, run_of, without_repeats
+from celeriac._client.retry_after import retry_after_s
 from celeriac._core.execution.failures import require_fit
 from celeriac._core.limits.lanes import lane_of
 from celeriac._core.model.calls.call import Call, RequestFields
+from celeriac._core.model.calls.hidden import ITEM_TASKS
 from celeriac._core.model.marks.snoozes import SNOOZED_PROPERTY, SNOOZES_PROPERTY, Snooze, snoozes_in
-from celeriac._core.model.runs.context import Run, amend_fields
-from celeriac._core.rules.durations import duration_in_words, seconds_of
+from celeriac._core.model.runs.context import Run, amend_fields, get_worker_run
+from celeriac._core.rules.durations import duration_in_words
 from celeriac._core.wire.protocol2 import encode_call
 from celeriac._settings.serializers import app_serializer
+
+_DELAY_S_MAX = 1e9
+"""Almost 32 years. Every POSIX time since 2001, as in the header ``X-RateLimit-Reset``, is larger."""
 
 
 def make_snooze(task: TaskLike, delay: object, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> Snooze:
     """Implement `Task.snooze`, which lists the errors."""
     run, received = _snoozing_run(task)
-    try:
-        delay_s = seconds_of(delay)
-    except ValueError as exc:
-        raise ValueError(f"{task.name}: snooze(): {exc}") from None
+    delay_s = _delay_s(task, delay)
 
     fields = amend_fields(received, run.context)
     has_new_arguments = args is not None or kwargs is not None
@@ -50,9 +52,29 @@ def make_snooze(task: TaskLike, delay: object, args: Sequence[Any] | None, kwarg
     return Snooze(f"by a snooze of {duration_in_words(delay_s)}", call)
 
 
+def _delay_s(task: TaskLike, delay: object) -> float:
+    try:
+        delay_s = retry_after_s(delay, task.app._celeriac.times.wall(), may_be_negative=True)
+    except ValueError as exc:
+        raise ValueError(f"{task.name}: snooze(): {exc}") from None
+
+    if delay_s > _DELAY_S_MAX:
+        raise ValueError(
+            f"{task.name}: snooze(): the delay {delay!r} is over 30 years; if it is a POSIX time, subtract time.time()"
+        )
+    return delay_s
+
+
 def _snoozing_run(task: TaskLike) -> tuple[Run, RequestFields]:
     """Return the task's run and its message, or raise if it cannot snooze."""
     request = task.request
+    outer_run = get_worker_run()
+    if request.called_directly and outer_run is not None and outer_run.task.name in ITEM_TASKS:
+        raise RuntimeError(
+            f"{task.name}: snooze() needs a message of its own, and the items of map, starmap and chunks share one; "
+            "send the items as a group"
+        )
+
     run = run_of(request)
     if run is None or not isinstance(request.fields, RequestFields) or request.called_directly or request.is_eager:
         raise RuntimeError(

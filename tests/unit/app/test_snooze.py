@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing, suppress
 from datetime import timedelta
+from email.utils import formatdate
 
 import pydantic
 import pytest
@@ -166,6 +167,55 @@ def test_a_snooze_that_is_not_returned_fails_the_task(app, sandbox, is_async):
     assert len(sandbox.sent) == 1
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_snooze_that_is_raised_fails_the_task_and_says_to_return_it(app, sandbox, is_async):
+    def hasty(self):
+        raise self.snooze(60)
+
+    async def async_hasty(self):
+        hasty(self)
+
+    result = app.task(async_hasty if is_async else hasty, bind=True, autoretry_for=(Exception,)).delay()
+    with pytest.raises(RuntimeError, match=r"has raised what snooze\(\) returns.*`return self.snooze"):
+        result.get()
+    assert "raise self.snooze(60)" in result.traceback
+    assert len(sandbox.sent) == 1
+
+
+@pytest.mark.parametrize(
+    ("delay", "delay_s"),
+    [
+        ("30", 30),
+        (" 30.0 ", 30),
+        ("2m", 120),
+        pytest.param(lambda now: formatdate(now + 90, usegmt=True), 90, id="date"),
+        pytest.param(lambda now: formatdate(now - 90, usegmt=True), 0, id="past date"),
+        (-0.2, 0),
+        ("-1", 0),
+        (timedelta(seconds=-5), 0),
+    ],
+)
+def test_a_snooze_takes_the_delay_of_a_provider_and_a_past_time_is_now(app, sandbox, delay, delay_s):
+    @app.task(bind=True)
+    def fetch(self, has_waited=False):
+        given = delay(app.now().timestamp()) if callable(delay) else delay
+        return has_waited or self.snooze(given, args=[True])
+
+    result = fetch.delay()
+    sandbox.advance("1 hour")
+
+    assert result.get() is True
+    assert times_of(sandbox) == [0, pytest.approx(delay_s, abs=1)]  # a date has whole seconds
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_snooze_in_an_item_of_a_map_says_to_use_a_group(app, sandbox, is_async):
+    task, _ = pager(app, is_async=is_async)
+    for calls in (task.map(["a"]), task.starmap([("a",)]), task.chunks([("a",)], 1)):
+        with pytest.raises(RuntimeError, match=r"needs a message of its own.*as a group"):
+            calls.delay().get()
+
+
 def test_an_error_after_a_snooze_is_the_outcome(app, sandbox):
     @app.task(bind=True)
     def unlucky(self):
@@ -198,7 +248,11 @@ def test_a_returned_snooze_displaces_a_caught_retry_and_other_snoozes(app, sandb
 @pytest.mark.parametrize(
     ("options", "error", "text"),
     [
-        ({"delay": -1}, ValueError, r"snooze\(\): a duration must be finite and not negative"),
+        ({"delay": "-inf"}, ValueError, r"snooze\(\): a duration must be finite and not negative"),
+        ({"delay": "nan"}, ValueError, "must be finite"),
+        ({"delay": "soon"}, ValueError, "not a valid duration"),
+        ({"delay": 1_800_000_000}, ValueError, r"if it is a POSIX time, subtract time.time\(\)"),
+        ({"delay": "1800000000"}, ValueError, "POSIX time"),
         ({"delay": None}, ValueError, "None is not a duration"),
         ({"args": "abc"}, TypeError, "args must be a list or tuple"),
         ({"kwargs": [1]}, TypeError, "kwargs must be a mapping"),

@@ -24,7 +24,7 @@ _SNOOZES_MAX = 10**12
 
 
 class Snooze(BaseException):
-    """What `Task.snooze` returns. It is never raised: if the body returns it, it stands in the outcome like `Suspended`.
+    """What `Task.snooze` returns. To raise it is an error. If the body returns it, it acts like `Suspended`.
 
     Args:
         reason: The text for the log and the history, such as ``by a snooze of 30 seconds``.
