@@ -10,6 +10,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import zip_longest
 from typing import Any
 
+from celeriac.app.sending import copied_value
+
 _MISSING: Any = object()
 _ONLY_TEXT = frozenset({str})
 _NOT_CALLS = (str, bytes, Mapping)
@@ -39,6 +41,21 @@ def calls_of(
             args = () if all_args is None else _as_args(task, index, item)
         kwargs = {} if all_kwargs is None else _as_kwargs(task, index, mapping)
         yield args, kwargs
+
+
+def read_ahead(
+    task: str, all_args: Iterable[tuple[Any, ...]] | None, all_kwargs: Iterable[Mapping[str, Any]] | None
+) -> tuple[list[tuple[Any, ...]], list[dict[str, Any]]]:
+    """Return both iterables as lists, for a send on another thread. Raises as `calls_of` does.
+
+    The values are copied, because a generator may change a list after it has yielded that.
+    """
+    read_args = []
+    read_kwargs = []
+    for args, kwargs in calls_of(task, all_args, all_kwargs):
+        read_args.append(tuple(map(copied_value, args)))
+        read_kwargs.append({name: copied_value(value) for name, value in kwargs.items()})
+    return read_args, read_kwargs
 
 
 def _check_iterable(task: str, name: str, given: object, item: str) -> None:

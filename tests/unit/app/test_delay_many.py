@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sqlite3
+from contextlib import closing
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -265,6 +267,48 @@ def test_the_calls_that_a_task_sends_are_its_children(app, is_coroutine):
         assert result.get(timeout=5) == 2
         assert [one.get(timeout=5) for one in result.children] == [[1, result.id], [2, result.id]]
         sandbox.assert_sent(child, args=(2,))
+
+
+class WithTenant(Task):
+    def delay(self, *args):
+        return super().delay("ann", *args)
+
+
+class AlsoAwaited(WithTenant):
+    async def adelay(self, *args):
+        return await super().adelay("ann", *args)
+
+
+@pytest.mark.parametrize("way", ["plain", "unique", "eager"])
+@pytest.mark.parametrize("base", [WithTenant, AlsoAwaited])
+def test_adelay_applies_an_override_of_delay_once(app, way, base):
+    task = app.task(ship, base=base, unique_for=60 if way == "unique" else None)
+    with Sandbox(app):
+        app.conf.task_always_eager = way == "eager"
+        assert asyncio.run(task.adelay(7)).get() == ["ann", 7, ""]
+
+
+def test_adelay_returns_what_a_replaced_delay_returns(app, peek, monkeypatch):
+    task = app.task(ship)
+    monkeypatch.setattr(task, "delay", lambda *args, **kwargs: (args, kwargs))
+
+    assert asyncio.run(task.adelay("ann", order=7)) == (("ann",), {"order": 7})
+    assert peek(app) == []
+
+
+@pytest.mark.parametrize("way", ["plain", "unique", "eager"])
+def test_adelay_many_reads_each_item_on_the_callers_thread_as_it_is_then(app, way):
+    def items(cursor):
+        lines = []
+        for (number,) in cursor:
+            lines[:] = [number]
+            yield "ann", lines
+
+    task = app.task(ship, unique_for=60 if way == "unique" else None)
+    with Sandbox(app), closing(sqlite3.connect(":memory:")) as database:
+        app.conf.task_always_eager = way == "eager"
+        results = awaited(task, items(database.execute("VALUES (1), (2)")))
+        assert [result.get() for result in results] == [["ann", [1], ""], ["ann", [2], ""]]
 
 
 def test_a_patch_of_the_base_class_sees_each_call(app, monkeypatch):
