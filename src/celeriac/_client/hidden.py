@@ -17,6 +17,7 @@ from celeriac._core.model.calls.hidden import (
     SECRETS,
     HiddenArguments,
     hidden_from_programs,
+    in_signature_values,
     in_signatures,
     masked_reprs,
 )
@@ -119,6 +120,19 @@ def hide_in_answer(app: AppLike, command: str, answer: Any, *, is_shown: bool) -
             _hide_in_call(item, hidden if is_shown else hidden_from_programs(hidden))
             if is_shown and item["name"] in ITEM_TASKS:
                 item["kwargs"] = _without_items(app, item["name"], item["kwargs"])
+            _hide_in_signatures(app, item, is_shown=is_shown)
+
+
+def _hide_in_signatures(app: AppLike, described: dict[str, Any], *, is_shown: bool) -> None:
+    """Mask the positional secrets of the signatures among the arguments of a call, which are values or texts."""
+
+    def hidden_of_task(name: str) -> HiddenArguments | None:
+        hidden = hidden_of(app, name)
+        return hidden if is_shown else hidden_from_programs(hidden)
+
+    for key in ("args", "kwargs"):
+        mask = in_signatures if isinstance(described[key], str) else in_signature_values
+        described[key] = mask(hidden_of_task, described[key])
 
 
 def _without_items(app: AppLike, name: str, kwargs: Any) -> Any:

@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 
 from celeriac._client.hidden import hidden_of
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.calls.hidden import ENCRYPTED_TEXT, masked_reprs
+from celeriac._core.model.calls.hidden import ENCRYPTED_TEXT, ITEM_TASKS, masked_reprs
 
 _CALL = re.compile(r"([^\s(]+)\(.+\)")
 """Matches a default name that has arguments. The group has the name of the task."""
@@ -70,6 +70,8 @@ def _shown_names(app: AppLike) -> Mapping[str, str]:
 def _masked_by_values(app: AppLike, name: str, fields: Mapping[str, Any]) -> str:
     """Like `_masked`, but show the positional arguments that are not secret, which tell similar entries apart."""
     task = fields["task"]
+    if task in ITEM_TASKS:  # the name is that of the mapped task, as in ``shop.fetch.map(['eu'])``
+        return _masked(app, name)
     if not name.startswith(f"{task}(") or _masked(app, name) == name:
         return name
 

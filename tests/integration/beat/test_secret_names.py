@@ -5,10 +5,11 @@ from contextlib import closing
 
 import pytest
 
-from celeriac import Celeriac
+from celeriac import Celeriac, chord, group
 from celeriac._core.model.calls.hidden import MASK
 from celeriac.beat.catalog import as_shown
 from celeriac.console import console_app
+from celeriac.schedules.names import shown_name
 from support.console import serving
 from support.waiting import eventually
 from support.workers import Site
@@ -77,3 +78,40 @@ def test_only_the_secret_arguments_of_a_default_name_are_masked(app):
 
     names = {as_shown(app, info).name for info in app.schedules.list() if not info.name.startswith("celery.")}
     assert names == {f"fetch('eu', {MASK!r})", f"fetch('us', {MASK!r})", "fetch('asia')", "refresh(token=daily)"}
+
+
+CALLS = {
+    "signature": lambda secret, other: secret,
+    "argument": lambda secret, other: other.s(secret),
+    "keyword": lambda secret, other: other.s(then=secret),
+    "dictionary": lambda secret, other: other.s(then=json.loads(json.dumps(secret))),
+    "callback": lambda secret, other: other.s().set(link=secret),
+    "chain": lambda secret, other: other.s(then=secret | other.s()),
+    "group": lambda secret, other: other.s(then=group(other.s(), secret)),
+    "chord": lambda secret, other: other.s(then=chord([secret], other.s())),
+    "starmap": lambda secret, other: secret.type.starmap([secret.args]),
+    "chunks": lambda secret, other: other.s(then=secret.type.chunks([secret.args], 1)),
+}
+
+
+@pytest.mark.parametrize("form", CALLS)
+def test_no_positional_secret_is_in_the_settings_the_shown_name_or_the_error_of_an_entry(app, form):
+    fetch = app.task(name="fetch")(lambda user, password: None)
+    other = app.task(name="other")(lambda then=None: None)
+    call = CALLS[form](fetch.s("eu", "s3cret"), other)
+    with pytest.raises(ValueError, match="periodic task") as raised:
+        app.add_periodic_task("at times", call)
+    name = app.add_periodic_task(60, call)
+    app.conf.beat_schedule["nightly"] = {"task": "fetch", "schedule": 60, "args": ("eu", "s3cret")}
+
+    shown = [app.bugreport(), str(app.conf.table()), shown_name(app, name), str(raised.value)]
+    assert [text for text in shown if "s3cret" in text] == []
+    assert "nightly" in shown[0]
+    assert "s3cret" in str(app.conf.beat_schedule[name])
+
+
+def test_the_error_for_a_workflow_quotes_no_secret_of_its_steps(app):
+    fetch = app.task(name="fetch")(lambda user=None, password=None: None)
+    with pytest.raises(ValueError, match="is a workflow") as raised:
+        app.add_periodic_task(60, fetch.s("eu", "s3cret") | fetch.si())
+    assert "s3cret" not in str(raised.value)

@@ -150,6 +150,39 @@ def test_nothing_that_people_read_shows_a_secret(site):
     assert "4711" in shown["failures list --json"]
 
 
+@pytest.mark.parametrize("has_history", [True, False], ids=["history", "plain jobs"])
+def test_nothing_that_people_read_shows_a_positional_secret_of_a_nested_signature(tmp_path, has_history):
+    source = (APPS / "login_jobs.py").read_text()
+    if not has_history:
+        source += "app.conf.update(worker_send_task_events=False, worker_task_history=False)"
+    (tmp_path / "jobs.py").write_text(source)
+
+    with closing(Site(tmp_path)) as site:
+        site.app.conf.worker_task_history = has_history
+        sign_up = site.app.signature("jobs.sign_up", ("ann", SECRET))
+        items = xstarmap(site.app.signature("jobs.sign_up"), [("ann", SECRET)], app=site.app)
+        forms = [sign_up, json.loads(json.dumps(sign_up)), sign_up.clone() | sign_up.clone(), items]
+        worker = site.start_worker("-c", "1", "-l", "info", "--log-json")
+
+        results = []
+        for then in forms:
+            results += [site.app.send_task("jobs.later", (then, ending)) for ending in ("value", "error", "retry")]
+            site.app.send_task("jobs.later", kwargs={"then": then, "ending": "value"}, countdown=3600)
+        for result in results:
+            result.get(WAIT_S, propagate=False)
+        with pytest.warns(CeleriacWarning, match="sent by name"):
+            site.app.schedules.add("often", "jobs.later", 3600, args=(forms, "value"))
+
+        commands = ["failures list --json", "inspect scheduled", "schedule list --json"]
+        shown = {command: site.cli(*command.split()).stdout for command in commands}
+        assert worker.stop() == 0
+        shown["log"] = site.logs()
+
+    leaks = [(name, line) for name, text in shown.items() for line in text.splitlines() if SECRET in line]
+    assert leaks == []
+    assert [name for name, text in shown.items() if MASK not in text] == []
+
+
 def test_the_history_masks_what_a_worker_has_recorded_in_the_clear(app):
     app.task(name="sign_up")(lambda name, password, options: None)
     run = TaskRun(time.time(), "7", "sign_up", "SUCCESS", "celery", args=repr(("ann", SECRET, OPTIONS)))

@@ -10,6 +10,14 @@ def sign_up(name, password, page_token=None):
     raise ConnectionError(len(password))
 
 
+@app.task(bind=True, max_retries=0)
+def later(self, then, ending):
+    if ending == "retry":
+        raise self.retry()
+    if ending == "error":
+        raise ConnectionError
+
+
 @app.task
 def request(options):
     raise ConnectionError(len(options["headers"]["Authorization"]))

@@ -15,6 +15,7 @@ import click
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from celeriac._core.model.calls.hidden import in_signature_values
 from celeriac._core.model.times.iso import moment_at, parse_iso
 from celeriac._core.rules.options import with_reprs
 from celeriac._core.runtime.plain_text import escape_controls
@@ -341,9 +342,15 @@ def _as_dict(app: Celeriac, info: EntryInfo) -> dict[str, Any]:
 
         # Secret arguments are not printed. `hidden` masks those that the app hides, and `with_reprs` shows the entry's
         # `argsrepr` and `kwargsrepr`, if it has them, in place of the arguments.
-        hidden = app._celeriac.operations.tasks.hidden_arguments(entry.task)
+        hidden_of = app._celeriac.operations.tasks.hidden_arguments
+        hidden = hidden_of(entry.task)
         args, kwargs = hidden.in_values(entry.args, entry.kwargs)
-        data |= with_reprs(_plain({"args": args, "kwargs": kwargs, "options": entry.options}))
+        call = {
+            "args": args,
+            "kwargs": kwargs,
+            "options": entry.options if hidden.is_all else hidden.in_value(entry.options),
+        }
+        data |= with_reprs(_plain(in_signature_values(hidden_of, call)))
         data |= {name: getattr(entry, name) for name in ("enabled", "missed", "deadline_s", "overlap", "jitter_s")}
 
     return {

@@ -43,6 +43,7 @@ from celeriac._core.execution.preloads import preloads
 from celeriac._core.logs.capture import capture_logs
 from celeriac._core.logs.setup import level_of, setup_logs
 from celeriac._core.model.advice.tolerance import follows_celery
+from celeriac._core.model.calls.hidden import SecretSignatures
 from celeriac._core.model.calls.policy import GREEN_POOLS, PoolPolicy
 from celeriac._core.model.errors import (
     SoftTimeLimitExceeded,
@@ -104,6 +105,7 @@ def make_env(
     config: WorkerConfig, tasks: Mapping[str, Runnable], is_stopping: Callable[[], bool], clock: Clock | None = None
 ) -> ProcessEnv:
     """Create the state shared by all runs of this process."""
+    signatures = SecretSignatures({name: task._celeriac.policy.hidden for name, task in tasks.items()})
     run_environment = RunEnvironment(
         hostname=config.hostname,
         loglevel=level_of(config.loglevel),
@@ -114,6 +116,7 @@ def make_env(
         has_grace_limit=config.grace_s is not None,
         virtual_clock=clock,
         parks_unfit_calls=config.policy.unfit_wait_s > 0,
+        secret_signatures=signatures or None,
     )
 
     env = ProcessEnv(run_environment, config.results, tasks=tasks, clock=clock)

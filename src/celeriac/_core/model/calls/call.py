@@ -16,8 +16,9 @@ from datetime import datetime
 from typing import Any, Union
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from celeriac._core.model.calls.hidden import SECRETS
+from celeriac._core.model.calls.hidden import SECRETS, SecretSignatures, masked_reprs
 from celeriac._core.model.message import Priority, Routing
 from celeriac._core.model.workflows.canvas import Expression
 
@@ -163,6 +164,12 @@ class RequestFields(Struct, frozen=True, gc=False):
     def shown_reprs(self) -> tuple[str, str]:
         """Return `argsrepr` and `kwargsrepr` as people may read them."""
         return self.masked_reprs or SECRETS.in_reprs(self.argsrepr, self.kwargsrepr)
+
+    def with_masked_signatures(self, signatures: SecretSignatures) -> RequestFields:
+        """Return these fields with `masked_reprs`, if their arguments may have one of the signatures."""
+        if not signatures.may_be_in(self.argsrepr, self.kwargsrepr):
+            return self
+        return replace(self, masked_reprs=masked_reprs(signatures.hidden_of, self.task, self.argsrepr, self.kwargsrepr))
 
     @property
     def is_linked(self) -> bool:

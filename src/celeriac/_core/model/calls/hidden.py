@@ -7,6 +7,9 @@ which some result backends store as the arguments. Whatever shows those texts ha
 
 A task whose policy hides something leaves the short path of plain jobs. Without the setting, only a task that declares
 a parameter with a built-in name has such a policy. The texts of all other calls are masked by `SECRETS`.
+
+Any task may get a signature as an argument, as in ``later.delay(log_in.s("ann", "s3cret"))``. `SecretSignatures` finds
+those calls, whose texts need `masked_reprs` although their own task hides nothing.
 """
 
 from __future__ import annotations
@@ -189,10 +192,59 @@ def in_signatures(hidden_of: HiddenOf, text: str) -> str:
     # From the last to the first, so that a change does not move those that are left.
     for found in reversed([*_SIGNATURE.finditer(text)]):
         hidden = hidden_of(found[1] or _MAP_METHOD.sub("", found[2]))
-        if hidden is not None and (hidden.positions or hidden.rest_from is not None):
+        if found[1] in ITEM_TASKS and (start := text.find("'kwargs': ", found.end())) >= 0:
+            text = text[:start] + _in_items(hidden_of, text[start:], is_starred=found[1] != "celery.map")
+        elif hidden is not None and _hides_positional(hidden):
             rest, _ = replace(hidden, rest_from=0).in_reprs(text[found.end() :], "")
             text = text[: found.end()] + rest
     return text
+
+
+def in_signature_values(hidden_of: HiddenOf, value: Any, depth: int = _DEPTH_MAX) -> Any:
+    """Like `in_signatures`, for a value instead of its `repr`. Return a copy, with `MASK` for containers beyond `depth`."""
+    if not isinstance(value, Mapping) and type(value) not in (list, tuple):
+        return value
+    if depth <= 0:
+        return MASK
+    if not isinstance(value, Mapping):
+        return type(value)(in_signature_values(hidden_of, item, depth - 1) for item in value)
+
+    shown = {key: in_signature_values(hidden_of, item, depth - 1) for key, item in value.items()}
+
+    # A signature is ``{"task": "shop.pay", "args": [7]}``, and a map has ``{"task": SIGNATURE, "it": [7, 8]}``.
+    task = value.get("task")
+    name, key = (task.get("task"), "it") if isinstance(task, Mapping) else (task, "args")
+    if isinstance(name, str) and isinstance(shown.get(key), (list, tuple)) and _hides_positional(hidden_of(name)):
+        shown[key] = [MASK] * len(shown[key])
+    return shown
+
+
+def _hides_positional(hidden: HiddenArguments | None) -> bool:
+    return hidden is not None and (bool(hidden.positions) or hidden.rest_from is not None)
+
+
+class SecretSignatures:
+    """Finds the signatures of those tasks of a worker that take a secret by position. It is false if there are none.
+
+    Args:
+        hidden: What to hide of each task, by its name.
+    """
+
+    def __init__(self, hidden: Mapping[str, HiddenArguments | None]) -> None:
+        self.hidden_of: HiddenOf = hidden.get
+        names = [re.escape(name) for name, each in hidden.items() if _hides_positional(each)]
+        self._names = re.compile("|".join(names)) if names else None
+
+    def __bool__(self) -> bool:
+        return self._names is not None
+
+    def may_be_in(self, args: str, kwargs: str) -> bool:
+        """Return False if the `repr` of a call's arguments has no such signature."""
+        return self._names is not None and self._names.search(args + kwargs) is not None
+
+    def may_show_secret(self, args: str, kwargs: str) -> bool:
+        """Like `may_name_secret`, and also return True if the `repr` may have such a signature."""
+        return may_name_secret(args, kwargs) or self.may_be_in(args, kwargs)
 
 
 def _in_items(hidden_of: HiddenOf, kwargs: str, *, is_starred: bool) -> str:
