@@ -116,10 +116,10 @@ def test_every_hook_and_receiver_can_query_without_a_worker(site: Site, database
         assert database.execute(ROWS).fetchall() == [], "written outside the caller's transaction"
 
 
-def test_an_override_of_apply_async_can_query_for_the_calls_of_a_coroutine(site: Site, database: psycopg.Connection):
+def test_an_override_of_a_send_can_query_for_the_calls_of_a_coroutine(site: Site, database: psycopg.Connection):
     site.start_worker("-P", "asyncio")
     site.send("audited", "first").get(WAIT_S)
-    expected = ["task", "signature", "chain", "later step"]
+    expected = ["own delay", "own delay of many", "task", "signature", "chain", "later step"]
     eventually(lambda: [name for task_id, name, _ in database.execute(ROWS) if task_id == "audited"] == expected)
 
 

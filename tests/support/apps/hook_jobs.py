@@ -147,9 +147,20 @@ class Audited(Task):
         return super().apply_async(args, kwargs, **options)
 
 
+class AuditedDelay(Task):
+    def delay(self, name):
+        insert("audited", name)  # and it sends nothing
+
+
+@app.task(base=AuditedDelay, name="hook_jobs.only_audited")
+def only_audited(name): ...
+
+
 @app.task(base=Audited, name="hook_jobs.audited")
 async def audited(name):
     if name == "first":
+        await only_audited.adelay("own delay")
+        await only_audited.adelay_many([("own delay of many",)])
         await audited.adelay("task")
         await audited.s("signature").adelay()
         await (audited.si("chain") | audited.si("later step")).adelay()
