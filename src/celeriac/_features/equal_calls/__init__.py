@@ -19,6 +19,7 @@ exists, so if it is lost, revoked, deleted or forgotten, the next call runs.
 
 A superseded call on which no callback or workflow depends needs no outcome, so the child revokes it instead. If
 something depends on the later call, that may be cancelled with its workflow, so the child waits for the end of its run.
+If the later call expires sooner than this one, the child waits for its start.
 
 A leader that replaces itself (`Task.replace`) ends when its replacement does. So does a periodic run with
 ``overlap="skip"``. Such a replacement is watched: it has a record in the state store, by which the waiting calls learn

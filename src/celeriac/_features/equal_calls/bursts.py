@@ -40,7 +40,7 @@ def join_burst(
 
     # In a long backlog, the history has forgotten this burst by the time that the displaced call is delivered.
     displaced = rules.displaced_call(before, burst)
-    if displaced is not None and not burst.last.has_dependents and rules.may_be_revoked(history, displaced):
+    if displaced and rules.may_take_over_unstarted(burst.last, displaced) and rules.may_be_revoked(history, displaced):
         store_successor(store, displaced, burst.last.id, keep_s)
     return history, data, burst
 

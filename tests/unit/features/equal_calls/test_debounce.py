@@ -365,6 +365,65 @@ def test_the_calls_of_a_backlog_do_not_give_way_to_a_later_burst_in_another_queu
     assert revisions_of(runs) == [0, 2]
 
 
+def send_burst(sandbox, task, expiries, sender="plain"):
+    """Send a call each second, with these values of `expires`."""
+    results = []
+    for revision, expires in enumerate(expiries):
+        own_id = {"task_id": f"call-{revision}"} if sender == "own id" else {}
+        results.append(task.apply_async([revision], expires=expires, **own_id))
+        sandbox.advance(1)
+    return results
+
+
+@pytest.mark.parametrize("ignore_result", [False, True])
+@pytest.mark.parametrize("sender", ["plain", "own id"])
+@pytest.mark.parametrize(
+    ("expiries", "expected"),
+    [
+        ([None, 20], [0]),
+        ([500, 20], [0]),
+        ([None, None, 20], [1]),
+        ([None, 20, None, 20], [2]),
+        ([None, *[20] * 8], [0]),
+        ([20, 20], []),
+    ],
+    ids=str,
+)
+def test_the_newest_call_that_has_not_expired_runs_for_its_burst(
+    app, sandbox, sender, ignore_result, expiries, expected
+):
+    index, runs = define(app, sandbox, ignore_result=ignore_result)
+    send_burst(sandbox, index, expiries, sender)
+    app.operations.queues.pause("celery")
+    sandbox.advance(60)
+    app.operations.queues.resume("celery")
+    sandbox.advance(10)
+    assert revisions_of(runs) == expected
+    sandbox.advance(1000)
+    assert revisions_of(runs) == expected
+
+
+@pytest.mark.parametrize("sender", ["plain", "own id"])
+@pytest.mark.parametrize(
+    "expiries", [[60] * 9, [FAR_AHEAD] * 9, [None, 60] * 4, [None, *[60] * 8], [90, 80, 70, 60], [60, None]], ids=str
+)
+def test_a_burst_of_calls_that_may_expire_still_gives_one_run(app, sandbox, sender, expiries):
+    index, runs = define(app, sandbox)
+    results = send_burst(sandbox, index, expiries, sender)
+    sandbox.advance(10)
+    last = len(expiries) - 1
+    assert runs == [(last + 5, last)]
+    assert [result.state for result in results] == ["REVOKED"] * last + ["SUCCESS"]
+
+
+@pytest.mark.parametrize("expiries", [[60], [None, 60], [None, *[60] * 9]], ids=str)
+def test_an_endless_stream_of_calls_that_may_expire_runs_once_in_each_debounce_max(app, sandbox, expiries):
+    index, runs = define(app, sandbox, debounce_max=20)
+    send_burst(sandbox, index, itertools.islice(itertools.cycle(expiries), 60))
+    sandbox.advance(1000)
+    assert revisions_of(runs) == [19, 39, 59]
+
+
 @pytest.mark.parametrize("sender", ["plain", "own id"])  # the sender records the first kind, and a worker the second
 @pytest.mark.parametrize(
     ("earlier", "later", "gives_way"),
