@@ -367,7 +367,7 @@ def make_follow_ups(
     if run is not None and is_encrypted_run(run):
         options["serializer"] = "encrypted"  # it carries this run's result and the rest of its workflow
     if args and type(args[0]) is PassedResult:
-        args = (passed_argument(args[0], resolved, options), *args[1:])
+        args = (passed_argument(app, args[0], resolved, options), *args[1:])
 
     has_custom_send = (
         resolved.own_apply_async or resolved.own_send_task or not options.keys().isdisjoint(BROKER_CHOICES)

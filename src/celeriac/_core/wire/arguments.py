@@ -41,7 +41,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from celeriac._core.model.calls.dumped import UNSET_KEY, dumped_as
+from celeriac._core.model.calls.dumped import UNSET_KEY, DumpResult, dumped_as, has_lost_arrays
 from celeriac._core.model.calls.hidden import HiddenArguments
 from celeriac._core.model.calls.introspection import resolved_hints, signature_of
 from celeriac._core.model.errors import EncodeError
@@ -438,13 +438,24 @@ class TaskModels:
         return True
 
 
-def restore_result(run: Run, data: Any) -> Any:
+def is_array_result(value: Any, dump: DumpResult | None) -> bool:
+    """Return whether a result has arrays, or had them before it was read back. `dump` is `Run.dump_result`.
+
+    Plain data does not show that. Whoever stores a result for `restore_result` therefore stores this answer with it.
+    """
+    return holds_array(value) or has_lost_arrays(dump)
+
+
+def restore_result(run: Run, data: Any, *, had_arrays: bool = False) -> Any:
     """Make `data`, a result that has already been dumped, the result of `run`, and return it without its marks.
 
     This is for a run that takes its result from elsewhere, such as an earlier attempt. The data must not be dumped
     again, so `run.dump_result` is replaced. If there are marks, it returns the original `data`, so that later steps get
-    them.
+    them. `had_arrays` is what `is_array_result` has returned when the result was stored.
     """
     value = without_marks(data)
-    run.dump_result = None if value is data else dumped_as(data)
+    if had_arrays and not holds_array(data):  # pickle and typed bytes keep them
+        run.dump_result = dumped_as(data, has_lost_arrays=True)
+    else:
+        run.dump_result = None if value is data else dumped_as(data)
     return value

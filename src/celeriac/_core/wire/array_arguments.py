@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
-from typing import Any
+from typing import Any, get_origin
 
 from celeriac._core.model.calls.introspection import resolved_hints, signature_of
 from celeriac._core.model.errors import EncodeError
@@ -16,9 +16,11 @@ from celeriac._core.model.marks.durable import NOTIFY_TASK
 from celeriac._core.model.marks.internal_tasks import ACCUMULATE_TASK
 from celeriac._core.model.ports import Serializer
 from celeriac._core.wire.arguments import Arguments, transmit_with
+from celeriac._core.wire.codec.annotations import models_in, names_array, parts_of
 from celeriac._core.wire.codec.codec import codec_of
 from celeriac._core.wire.serialization.array_values import holds_array, holds_array_or_scalar, with_lists, with_numbers
-from celeriac._core.wire.serialization.serializers import has_plain_types, serializer_named
+from celeriac._core.wire.serialization.arrays import array_like_members
+from celeriac._core.wire.serialization.serializers import has_plain_types, is_pickle, serializer_named
 
 RELAYS = (NOTIFY_TASK, ACCUMULATE_TASK)
 """The built-in tasks that only pass a result on."""
@@ -70,6 +72,34 @@ def require_takes_results(tasks: Mapping[str, Any], name: str, results: Any, ser
         transmit(results)
     except EncodeError as exc:
         raise EncodeError(f"{name} cannot take the results of the group before it: results{exc}") from None
+
+
+def require_takes_lost_arrays(tasks: Mapping[str, Any], name: str, serializer: Serializer) -> None:
+    """Raise EncodeError if a task would get a list without asking for one, for an array in a result that was read back.
+
+    It is no longer known where in the result the arrays were. So the annotation of the task's first parameter is enough
+    if any part of it takes one. `serializer` carries the result to the task.
+    """
+    annotation = _annotations_of(tasks.get(name)).at(0)
+    if name in RELAYS or any(map(_takes_list, parts_of(annotation))):
+        return
+
+    if is_pickle(serializer):  # no annotation is applied to such a message
+        advice = "set result_serializer to pickle, or annotate its parameter as a list"
+    elif names_array(annotation) or models_in(annotation):
+        return
+    else:
+        advice = "annotate its parameter as an array or a list"
+    raise EncodeError(f"{name} would get a list for an array in the stored result before it; {advice}")
+
+
+def _takes_list(annotation: Any) -> bool:
+    """Return whether an annotation is `ArrayLike`, `list`, or an abstract class of that such as `Sequence`."""
+    if array_like_members(annotation):
+        return True
+
+    cls = get_origin(annotation) or annotation
+    return cls is list or (getattr(cls, "__module__", "") == "collections.abc" and issubclass(list, cls))
 
 
 class _Annotations:

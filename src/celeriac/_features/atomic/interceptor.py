@@ -18,6 +18,7 @@ from celeriac._core.model.message import Receipt, Record, Requeue
 from celeriac._core.model.runs.atomic import AtomicCall
 from celeriac._core.model.runs.context import Run, stored_links
 from celeriac._core.model.runs.run import JobResult
+from celeriac._core.wire.arguments import is_array_result
 from celeriac._core.wire.exceptions import format_exception
 from celeriac._core.wire.records import RecordHead, decode_record, encode_success
 from celeriac._core.wire.sealing import Sealing, seal, unseal
@@ -33,6 +34,8 @@ _YIELDING_ERRORS = frozenset(
 
 If the call has a completion record, the error is dropped and the task succeeds.
 """
+_HAD_ARRAYS = "had_arrays"
+"""The key that says that the recorded value had arrays. It is among the links, as older workers expect just a pair."""
 
 
 class AtomicRun:
@@ -67,10 +70,14 @@ class AtomicRun:
         head = RecordHead(self.call.task_id, children=children, serializer=env.serializer)
 
         value = tuple_if_handle(value) if self._needs_value else None
+        links = stored_links(self._context)
+        if is_array_result(value, dump):
+            links[_HAD_ARRAYS] = True
+
         try:
             if dump is not None and self._needs_value:
                 value = dump(value, env.serializer)
-            record = encode_success(head, [value, stored_links(self._context)], env.clock.wall())
+            record = encode_success(head, [value, links], env.clock.wall())
         except EncodeError:
             raise
         except Exception as error:  # serializers call user code
@@ -79,14 +86,15 @@ class AtomicRun:
         require_fit(len(record.payload), env.results.body_bytes_max, "the result")
         return replace(record, payload=seal(self._sealing, self._purpose, record.payload))
 
-    def replay(self, completion: Record) -> Any:
-        """Restore what `encode` has recorded, and return the value. Raises DecodeError if the record is refused."""
+    def replay(self, completion: Record) -> tuple[Any, bool]:
+        """Restore what `encode` has recorded, and return the value and whether it had arrays. Raises DecodeError."""
         completion = replace(completion, payload=unseal(self._sealing, self._purpose, completion.payload))
         meta = decode_record(completion, self._env.accept | {self._env.serializer.content_type})
         value, links = meta.marked_result or meta.result
+        had_arrays = links.pop(_HAD_ARRAYS, False)
         self._context.update(children=list(meta.children or ()), **links)
         log_tasks.commit_found(self.call.task_id, self.call.task)
-        return value
+        return value, had_arrays
 
 
 class AtomicInterceptor(RunInterceptor):

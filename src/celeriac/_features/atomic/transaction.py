@@ -105,7 +105,13 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
             raise
 
     # The call has committed, in an earlier attempt or despite an error in this one.
-    return restore_result(run, control.replay(completion))
+    return _replay(run, control, completion)
+
+
+def _replay(run: Run, control: AtomicControl, completion: Record) -> Any:
+    """Return the recorded value of a call that has committed as the result of this run."""
+    value, had_arrays = control.replay(completion)
+    return restore_result(run, value, had_arrays=had_arrays)
 
 
 def _repeatable_caller(run: Run) -> Run | None:
@@ -333,7 +339,7 @@ def _commit_body(
 def _perform_simulated(app: AppLike, run: Run, control: AtomicControl, body: Callable[[], Any]) -> Any:
     """Run the body in a sandbox, whose memory holds the completion records."""
     if (completion := find_completion(app, control.call)) is not None:
-        return restore_result(run, control.replay(completion))
+        return _replay(run, control, completion)
 
     def body_with_record() -> tuple[Any, Record]:
         result = body()

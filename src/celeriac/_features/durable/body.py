@@ -26,6 +26,7 @@ from celeriac._features.durable.endings import RunPhase
 from celeriac._features.durable.finishing import finish_run
 from celeriac._features.durable.open_transactions import TransactionCheck
 from celeriac._features.durable.rules.entries import without_dropped_keys
+from celeriac._features.durable.rules.records import Payload
 from celeriac._features.durable.run import DurableRun
 
 
@@ -46,10 +47,10 @@ class ControlledRun(DurableRun):
         value = None
         try:
             if writer.journal.result is not None:
-                value = writer.stored.decode(writer.journal.result)
+                value = self._restored(writer.journal.result)
             elif (body_end := writer.journal.body_end) is not None:
                 if body_end.state == states.SUCCESS:
-                    value = restore_result(self.run, writer.stored.decode(body_end.payload))
+                    value = self._restored(body_end.payload)
             elif self.status.error_of_call is None:
                 self._begin_output()
                 value = body()
@@ -67,6 +68,11 @@ class ControlledRun(DurableRun):
         if ending is not None:
             raise ending
         return value
+
+    def _restored(self, result: Payload | None) -> Any:
+        """Return the recorded result of an earlier run as the result of this one."""
+        had_arrays = result is not None and result.had_arrays
+        return restore_result(self.run, self.writer.stored.decode(result), had_arrays=had_arrays)
 
     async def _enclose_async(self, value: Coroutine[Any, Any, Any] | Any) -> Any:
         body_error = None

@@ -26,7 +26,7 @@ from celeriac._core.model.marks.equal_calls import STAMP_PROPERTY, WAITING_PROPE
 from celeriac._core.model.message import Bury, Message, Record, Requeue
 from celeriac._core.model.runs.context import cleared_links, enter_run, leave_run
 from celeriac._core.model.runs.run import JobResult, Outcome, OutcomeSummary
-from celeriac._core.wire.arguments import restore_result
+from celeriac._core.wire.arguments import is_array_result, restore_result
 from celeriac._core.wire.headers import encode_mapping
 from celeriac._core.wire.protocol2 import decode_head
 from celeriac._core.wire.records import RecordHead, encode_success
@@ -133,7 +133,8 @@ class EqualCallInterceptor(RunInterceptor):
             self._recorder.record_revoked()
         elif not builder.run.retry_calls:
             links = cleared_links(builder.fields, builder.run.context)
-            self._recorder.record_end(_shared_record(builder, outcome), links, outcome.runtime_s)
+            had_arrays = is_array_result(outcome.value, builder.run.dump_result)
+            self._recorder.record_end(_shared_record(builder, outcome), links, outcome.runtime_s, had_arrays=had_arrays)
 
 
 def _has_expired(message: Message, builder: OutcomeBuilder) -> bool:
@@ -171,7 +172,7 @@ def _answer_equal_call(delivery: DeliveredCall, shared: SharedOutcome) -> JobRes
     text = f"shares the run of {shared.leader_id}"
 
     if shared.error is None:
-        outcome = Outcome(states.SUCCESS, restore_result(builder.run, shared.value))
+        outcome = Outcome(states.SUCCESS, restore_result(builder.run, shared.value, had_arrays=shared.had_arrays))
     else:
         outcome = replace(raised_outcome(shared.error), state=states.FAILURE)
 

@@ -47,6 +47,8 @@ class LeaderRecord(Struct, frozen=True, omit_defaults=True):
     """When the body has ended, which is before anyone can have seen its result."""
     debounced_call: ComparedCall | None = None
     """The leader, if later calls can supersede its retries."""
+    had_arrays: bool = False
+    """Whether the value in `outcome` had arrays, which a next step must not get as lists without asking for them."""
 
 
 def is_lower_priority(app: AppLike, priority: Priority, other: Priority) -> bool:

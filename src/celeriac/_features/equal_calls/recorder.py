@@ -93,7 +93,9 @@ class CallRecorder:
         with self._logging_errors():
             self._update(self._delivery.keep_s, phase="replaced")
 
-    def record_end(self, outcome: Record | None, cleared_links: tuple[str, ...], runtime_s: float) -> None:
+    def record_end(
+        self, outcome: Record | None, cleared_links: tuple[str, ...], runtime_s: float, *, had_arrays: bool
+    ) -> None:
         """Share the outcome, or free the key if the call never started. None is a success whose value cannot be stored."""
         delivery = self._delivery
         has_succeeded = outcome is None or outcome.state == SUCCESS
@@ -115,7 +117,7 @@ class CallRecorder:
                 return
 
             try:
-                end(outcome=outcome)
+                end(outcome=outcome, had_arrays=had_arrays)
             except BackendRejected:
                 if outcome is None or outcome.state != SUCCESS:
                     raise

@@ -329,6 +329,85 @@ def test_a_step_with_an_annotation_gets_a_result_in_every_way(app, handover, mod
     assert_identical(received, [expected.tolist() if annotation is ArrayLike else expected])
 
 
+READ_BACK = {
+    "unique": {"unique_for": 60},
+    "debounced": {"debounce": 5},
+    "durable": {"durable": True},
+}
+
+
+def read_back(app, source, handover, value, returns, take):
+    """Run a workflow whose first task has `value` from a store, and return the text of its result."""
+    runs = []
+
+    def give():
+        runs.append(1)
+        return value
+
+    if returns is not None:
+        give.__annotations__["return"] = returns
+    give = app.task(name="give", **READ_BACK[source])(give)
+
+    with Sandbox(app) as sandbox:
+        if source == "unique":
+            give.delay()
+        elif source == "durable":
+            sandbox.crash_at("after_body", task=give)
+        result = HANDOVERS[handover][1](app, give.s(), take.s()).delay()
+        if source == "debounced":
+            sandbox.advance(1)
+            give.delay()
+        sandbox.advance(10)
+        assert runs == [1]
+        return repr(result.result)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("value", "returns", "annotation"),
+    [
+        (VECTOR, None, None),
+        (VECTOR, np.ndarray, Any),
+        ({"vector": VECTOR}, None, dict[str, Any]),
+        (Embedding(VECTOR, 1.0), Embedding, None),
+    ],
+)
+@pytest.mark.parametrize("handover", ["chain", "link", "chord"])
+@pytest.mark.parametrize("source", READ_BACK)
+def test_an_array_that_is_read_back_is_no_silent_list(app, source, handover, value, returns, annotation):
+    take, received = receiver(app, annotation)
+    assert "EncodeError" in read_back(app, source, handover, value, returns, take)
+    assert received == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("value", "annotation", "expected"),
+    [
+        (VECTOR, NDArray[np.float32], VECTOR),
+        (VECTOR, Sequence[float], ITEMS),
+        (VECTOR, ArrayLike, ITEMS),
+        ({"vector": VECTOR}, Row, {"vector": ITEMS}),
+        ({"vector": VECTOR}, Listed, Listed(ITEMS)),
+        (ITEMS, None, ITEMS),
+    ],
+)
+@pytest.mark.parametrize("source", READ_BACK)
+def test_a_result_that_is_read_back_reaches_a_step_that_takes_it(app, source, value, annotation, expected):
+    take, received = receiver(app, annotation)
+    read_back(app, source, "chain", value, None, take)
+    assert_identical(received, [expected])
+
+
+@pytest.mark.parametrize("result_serializer", ["json", "pickle"])
+def test_a_pickled_step_gets_no_list_for_an_array_that_is_read_back(app, result_serializer):
+    app.conf.update(accept_content=["json", "pickle"], result_serializer=result_serializer)
+    take, received = receiver(app, np.ndarray, serializer="pickle")
+    result = read_back(app, "unique", "chain", VECTOR, None, take)
+    assert ("set result_serializer to pickle" in result) == (result_serializer == "json")
+    assert_identical(received, [] if result_serializer == "json" else [VECTOR])
+
+
 def test_a_step_that_takes_no_result_may_follow_a_group_of_arrays(app, sandbox):
     take, received = receiver(app)
     (replaced(app, group([giver(app, VECTOR).s()])) | take.si(1)).delay().get(timeout=1)

@@ -29,6 +29,19 @@ class PassedResult(Struct, frozen=True):
     dump: DumpResult
 
 
-def dumped_as(data: Any) -> DumpResult:
-    """Return the `DumpResult` of a result that was read back as `data`."""
-    return lambda _value, _serializer: data
+class _ReadBack(Struct, frozen=True):
+    data: Any
+    has_lost_arrays: bool
+
+    def __call__(self, _value: Any, _serializer: Any) -> Any:
+        return self.data
+
+
+def dumped_as(data: Any, *, has_lost_arrays: bool = False) -> DumpResult:
+    """Return the `DumpResult` of a result that was read back as `data`, perhaps with lists in place of its arrays."""
+    return _ReadBack(data, has_lost_arrays)
+
+
+def has_lost_arrays(dump: DumpResult | None) -> bool:
+    """Return whether `dump` is that of a result that was read back with lists in place of its arrays."""
+    return type(dump) is _ReadBack and dump.has_lost_arrays

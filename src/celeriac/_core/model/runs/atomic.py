@@ -31,6 +31,6 @@ class AtomicControl(Protocol):
         """Return the completion record of a body that has returned `value`. `dump` is `Run.dump_result`. Raises EncodeError."""
         ...
 
-    def replay(self, completion: Record) -> Any:
-        """Make the run look as if its body had ended as recorded, and return the body's value."""
+    def replay(self, completion: Record) -> tuple[Any, bool]:
+        """Make the run look as if its body had ended as recorded. Return the body's value, and whether it had arrays."""
         ...

@@ -33,6 +33,8 @@ class Payload(Struct, frozen=True, gc=False, array_like=True):
     data: bytes
     is_handle: bool = False
     """Whether it is the tuple form of an `AsyncResult` or a `GroupResult`."""
+    had_arrays: bool = False
+    """For a task's result, whether it had arrays, which a next step must not get as lists without asking for them."""
 
 
 class RecordedStep(Struct, frozen=True, gc=False, array_like=True):
