@@ -37,6 +37,12 @@ def make_interceptors(
         from celeriac._features.durable.member_ends import MemberInterceptor
 
         interceptors.append(MemberInterceptor(delivery, task))
+    # Nor must a message whose caller has been told of its failure.
+    if delivery.history > 0:
+        from celeriac.worker.child.noted_failures import NotedFailureInterceptor, may_have_notes
+
+        if may_have_notes(delivery.tasks):
+            interceptors.append(NotedFailureInterceptor(delivery))
     if policy.compares_calls:
         from celeriac._features.equal_calls.interceptor import EqualCallInterceptor
 

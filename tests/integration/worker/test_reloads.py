@@ -69,7 +69,8 @@ def test_a_time_limit_is_reported_before_the_reload_and_a_forgotten_result_stays
 
 
 def test_a_time_limit_that_is_reported_before_the_reload_gets_no_second_reply(tmp_path, rabbit_url):
-    with closing(Site(tmp_path, APP, rabbit_url, "rpc://")) as site:
+    state_store = {"STATE_BACKEND": f"sqlite:///{tmp_path}/state.db"}
+    with closing(Site(tmp_path, APP, rabbit_url, "rpc://", environment=state_store)) as site:
         result = exceed_limit(site, "plain")
         result.forget()
 
@@ -77,15 +78,56 @@ def test_a_time_limit_that_is_reported_before_the_reload_gets_no_second_reply(tm
         assert site.app.AsyncResult(result.id).state == "PENDING"
 
 
-@pytest.mark.proof
-def test_a_call_runs_again_if_its_worker_is_killed_during_the_reload(site):
-    result = exceed_limit(site, "plain")
+def test_without_a_state_store_a_time_limit_is_reported_only_with_its_commit(tmp_path):
+    with closing(Site(tmp_path, APP, environment={"STATE_BACKEND": "disabled"})) as site:
+        site.start_worker("-c", "1", "-Q", "plain")
+        result = send(site, "plain")
+        eventually(lambda: site.lines("held loads"))
+        assert result.state == "PENDING"
+
+        finish_reload(site, "plain")
+        assert result.state == "FAILURE"
+
+
+def replace_killed_worker(site: Site, *options: str) -> None:
+    """Kill the worker during its reload, and start another, in which the task would succeed."""
     site.kill_workers()
     (site.folder / "mended").touch()
     (site.folder / "hold").unlink()
+    site.start_worker("-c", "1", *options)
 
+
+@pytest.mark.never_rerun
+@pytest.mark.parametrize(
+    "task", ["plain", *(pytest.param(task, marks=pytest.mark.proof) for task in ("neighbour", "batch", "coroutine"))]
+)
+def test_a_reported_failure_stays_if_the_worker_is_killed_during_the_reload(site, task):
+    # The neighbour has no preload, but waits for that of its pool.
+    options = {"neighbour": ["-Q", "neighbour,plain"], "coroutine": ["-P", "asyncio"]}.get(task, [])
+    result = exceed_limit(site, task, *options)
+    result.forget()
+    replace_killed_worker(site, "-Q", task, *options)
+
+    with pytest.raises(TimeLimitExceeded):
+        site.app.AsyncResult(result.id).get(3 * WAIT_S)
+    assert site.lines("events").count("hook TimeLimitExceeded") == 1
+    assert result.id in site.cli("failures", "--json").stdout
+
+
+@pytest.mark.parametrize("way", ["retry", pytest.param("same id", marks=pytest.mark.proof)])
+def test_a_reported_failure_does_not_end_a_later_call_with_its_id_that_crashes(site, way):
     site.start_worker("-c", "1", "-Q", "plain")
-    eventually(lambda: site.app.AsyncResult(result.id).state == "SUCCESS", 3 * WAIT_S)
+    with pytest.raises(TimeLimitExceeded):
+        site.app.send_task("plain", queue="plain", task_id="chosen").get(WAIT_S)
+    finish_reload(site, "plain")
+
+    (site.folder / "crash once").touch()
+    if way == "retry":
+        assert site.cli("retry", "chosen").returncode == 0
+    else:
+        site.app.send_task("plain", queue="plain", task_id="chosen")
+    eventually(lambda: site.app.AsyncResult("chosen").state == "SUCCESS")
+    assert not (site.folder / "crash once").exists()
 
 
 def test_a_time_limit_reaches_the_receivers_and_can_be_retried_after_the_reload(site):

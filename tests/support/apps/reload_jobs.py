@@ -13,6 +13,7 @@ from pathlib import Path
 from celeriac import Celeriac, Task, signals
 
 app = Celeriac("reload_jobs")
+app.conf.update(state_backend=os.environ.get("STATE_BACKEND"), worker_lease_s=3)
 
 
 def note(event):
@@ -32,6 +33,7 @@ def on_failure(exception, **_):
 @cache
 def model():
     while Path("hold").exists():
+        Path("held loads").write_text("one\n")
         time.sleep(0.02)
 
     card = os.open("card", os.O_CREAT | os.O_WRONLY)
@@ -46,6 +48,9 @@ class Hooked(Task):
 
 def overrun():
     """Exceed the time limit and hold up the next load, unless the file `mended` exists."""
+    if Path("crash once").exists():
+        Path("crash once").unlink()
+        os._exit(1)
     if not Path("mended").exists():
         Path("hold").touch()
         # This holds the GIL, so that every pool has to kill the process. Any signal ends one sleep.
@@ -55,6 +60,12 @@ def overrun():
 
 
 app.task(name="plain", base=Hooked, preload=model, time_limit=0.3, queue="plain")(overrun)
+app.task(name="neighbour", base=Hooked, time_limit=0.3, queue="neighbour")(overrun)
+
+
+@app.task(name="coroutine", base=Hooked, preload=model, time_limit=0.3, queue="coroutine")
+async def coroutine():
+    return overrun()
 
 
 @app.batch_task(name="batch", size=1, wait=0.01, base=Hooked, preload=model, time_limit=0.3, queue="batch")

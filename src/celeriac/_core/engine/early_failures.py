@@ -8,6 +8,9 @@ Only the result is early. The message stays claimed until the failure path has r
 That path does not store the result again, which would repeat a reply, and undo a `forget`. The early write is therefore
 not a settlement, which might still be waiting for its store when the message is acknowledged. The node tries it once,
 and reports `FailureStored` if it has worked. Otherwise the failure path stores the result as usual.
+
+A kill of the worker would let the body run again, and succeed. So the node first leaves a note for the next worker
+(`celeriac.worker.child.noted_failures`). Without a state store it cannot, and then stores no result early.
 """
 
 from __future__ import annotations
