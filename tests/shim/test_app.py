@@ -560,6 +560,46 @@ def test_beat_needs_no_transport_of_kombu(run, redis_url):
     )
 
 
+@pytest.mark.parametrize(("app_class", "expected"), [("Celery", "1"), ("Celeriac", "2")])
+@pytest.mark.parametrize("backend", ["memory://", "__main__:InDict"])  # the task's process writes to the second
+def test_only_a_native_app_replaces_the_success_of_a_periodic_run_with_a_fixed_id(run, app_class, backend, expected):
+    done = run(
+        """
+        import itertools, sys
+        from celery import Celery
+        from celery.backends.base import KeyValueStoreBackend
+        from celery.contrib.testing.worker import start_worker
+        from celeriac import Celeriac
+
+        class InDict(KeyValueStoreBackend):
+            values = {}
+            get, set = values.get, values.__setitem__
+
+            def mget(self, keys):
+                return [*map(self.get, keys)]
+
+            def delete(self, key):
+                self.values.pop(key, None)
+
+        app = globals()[sys.argv[1]]("shop", broker="memory://", backend=sys.argv[2])
+        app.conf.state_backend = "memory://"
+        numbers = itertools.count(1)
+        app.task(name="count")(lambda: next(numbers))
+        rest = app.task(name="rest")(lambda: None)
+        app.schedules.add("entry", "count", 3600, options={"task_id": "latest"})
+
+        with start_worker(app, perform_ping_check=False):
+            for _ in range(2):
+                app.schedules.trigger("entry")
+                rest.delay().get(timeout=30)
+        print(app.AsyncResult("latest").result)
+        """,
+        app_class,
+        backend,
+    )
+    assert done.stdout.strip() == expected
+
+
 def test_without_a_result_store_a_task_may_return_any_object(run):
     run("""
         import queue, threading

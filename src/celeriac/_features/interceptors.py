@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from celeriac._client.protocols import TaskLike
 from celeriac._core.model.marks.durable import COPY_PROPERTY
 from celeriac._core.model.marks.replacements import holds_back_others, is_watched
+from celeriac._core.model.marks.ticks import TICK_HEADER, has_fixed_id
 from celeriac._core.model.runs.streams import STREAMS_PROPERTY
 
 if TYPE_CHECKING:
@@ -56,6 +57,10 @@ def make_interceptors(
         from celeriac._features.atomic.interceptor import AtomicInterceptor
 
         interceptors.append(AtomicInterceptor(delivery, task))
+    if TICK_HEADER in delivery.builder.fields.headers and has_fixed_id(delivery.builder.fields):
+        from celeriac.worker.child.ticks import FixedIdInterceptor
+
+        interceptors.append(FixedIdInterceptor(delivery))
     # A run that repeats a task withdraws the values that the earlier attempt has emitted.
     if policy.batch is None and (delivery.history or STREAMS_PROPERTY in delivery.builder.fields.properties):
         from celeriac._features.output.interceptor import OutputInterceptor

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from celeriac import Celeriac, durable
 from celeriac._core.model.marks.ticks import TICK_HEADER
 from celeriac._core.wire.serialization.registry import enable_insecure_serializers, unregister
+from celeriac.exceptions import WorkerLostError
 from celeriac.schedules import BaseSchedule
 from celeriac.testing import Sandbox
 from support.signers import make_signer
@@ -227,6 +228,64 @@ def test_a_run_counts_while_it_waits_for_its_retry(app, kind, options):
         sandbox.advance(260)
         assert app.schedules.get("entry").total_run_count == 2
     assert offsets_s(seen) == [0, 0, 300]
+
+
+def latest(app):
+    result = app.AsyncResult("latest")
+    return result.state, type(result.result) if result.failed() else result.result
+
+
+@pytest.mark.parametrize("kind", ["plain", "coroutine", "unique", "replaced"])
+def test_an_entry_with_a_fixed_id_shows_its_latest_outcome(app, kind):
+    outcomes = iter([1, 2, None, 4])
+
+    def fetch():
+        return next(outcomes) + 0  # None fails
+
+    async def on_loop():
+        return fetch()
+
+    def replaced():
+        return job.replace(app.task(name="fetch")(fetch).s())
+
+    options = {"unique_for": 30} if kind == "unique" else {}
+    job = app.task(name="job", **options)({"coroutine": on_loop, "replaced": replaced}.get(kind, fetch))
+    seen = []
+    with Sandbox(app) as sandbox:
+        app.schedules.add("entry", "job", 100, options={"task_id": "latest"})
+        for _ in range(4):
+            sandbox.advance(100)
+            seen.append(latest(app))
+    assert seen == [("SUCCESS", 1), ("SUCCESS", 2), ("FAILURE", TypeError), ("SUCCESS", 4)]
+
+
+def test_an_entry_with_a_fixed_id_shows_the_failure_of_a_run_that_keeps_crashing(app):
+    job = app.task(name="job")(lambda: 1)
+    with Sandbox(app) as sandbox:
+        app.schedules.add("entry", "job", 100, options={"task_id": "latest"})
+        sandbox.advance(100)
+        sandbox.crash_at("before_body", job, times=3)
+        sandbox.advance(150)
+        assert latest(app) == ("FAILURE", WorkerLostError)
+
+
+def test_the_last_success_of_a_fixed_id_stays_until_the_next_run_has_an_outcome(app):
+    seen = []
+
+    @app.task(name="job", bind=True)
+    def job(self):
+        seen.append(latest(app))
+        if len(seen) == 2:
+            self.retry(countdown=50)
+        return len(seen)
+
+    with Sandbox(app) as sandbox:
+        app.schedules.add("entry", "job", 100, overlap="skip", options={"task_id": "latest"})
+        sandbox.advance(210)
+        app.schedules.trigger("entry")  # this run is skipped
+        sandbox.advance(50)
+        assert seen == [("PENDING", None), ("SUCCESS", 1), ("SUCCESS", 1)]
+        assert latest(app) == ("SUCCESS", 3)
 
 
 @pytest.mark.parametrize("kind", ["plain", "durable"])

@@ -17,16 +17,25 @@ from typing import NamedTuple
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
-from celeriac._core.model.errors import BackendError, BackendUnavailable, DecodeError, ImproperlyConfigured
+from celeriac._core.model.errors import BackendError, BackendUnavailable, DecodeError, ImproperlyConfigured, Replaced
 from celeriac._core.model.marks.durable import COPY_BYTES, TIMER_S_MAX
 from celeriac._core.model.marks.snoozes import snoozes_of
-from celeriac._core.model.marks.ticks import TICK_HEADER, ContinuedRun, continued_key, read_tick_headers, waiting_key
+from celeriac._core.model.marks.ticks import (
+    TICK_HEADER,
+    ContinuedRun,
+    continued_key,
+    mark_of,
+    read_tick_headers,
+    waiting_key,
+)
 from celeriac._core.model.message import Ack, Message, Requeue
 from celeriac._core.model.ports import AtomicKvStore, Clock
-from celeriac._core.model.runs.run import JobResult, OutcomeSummary, Runnable
+from celeriac._core.model.runs.run import JobResult, Outcome, OutcomeSummary, Runnable
 from celeriac._core.model.stores.best_effort import best_effort_writes
 from celeriac._core.wire.ipc import JobFrame
 from celeriac._core.wire.protocol2 import decode_head
+from celeriac.worker.child.fixed_ids import OUTCOME_STATES, forget_earlier_success
+from celeriac.worker.child.interceptors import DeliveredCall, RunInterceptor
 
 TICK_BYTES = TICK_HEADER.encode("ascii")
 """Message headers without these bytes do not belong to a periodic task."""
@@ -214,6 +223,35 @@ class TickInterceptor:
         now = self._clock.wall()
         own = (message for message in result.follow_ups if message.id == self._message.id)
         return max((_time_to_start_s(message, now) for message in own), default=0.0)
+
+
+class FixedIdInterceptor(RunInterceptor):
+    """Makes room for the outcome that the node is about to commit under a fixed id (`celeriac.worker.child.fixed_ids`)."""
+
+    def __init__(self, delivery: DeliveredCall) -> None:
+        self._builder = delivery.builder
+
+    def admit(self, final_state: FinalState | None) -> FinalState | None:
+        """Change nothing."""
+        return final_state
+
+    def record_outcome(self, outcome: Outcome, result: JobResult) -> None:
+        """Make room for the run's outcome, or for that of its replacement, whose messages have no mark."""
+        self._make_room(is_replaced=isinstance(outcome.raised, Replaced))
+
+    def record_final_state(self, outcome: Outcome) -> None:
+        """Make room for a failure that the node has decided, as after a crash."""
+        self._make_room(is_replaced=False)
+
+    def record_answer(self, result: JobResult) -> None:
+        """Make room for the outcome that the run shares with an equal call."""
+        self._make_room(is_replaced=False)
+
+    def _make_room(self, *, is_replaced: bool) -> None:
+        builder = self._builder
+        record = builder.run.record
+        if is_replaced or (record is not None and record.state in OUTCOME_STATES):
+            forget_earlier_success(builder.run.task, mark_of(builder.fields))
 
 
 def _time_to_start_s(message: Message, now: float) -> float:

@@ -6,6 +6,7 @@ from celeriac._core.engine.effects import Job
 from celeriac._core.execution.failures import final_record
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.errors import NoStateStore
+from celeriac._core.model.marks.ticks import read_tick_headers
 from celeriac._core.model.stores.alarms import NotWaitingForAlarms
 from celeriac._core.model.stores.essential import essential_writes
 from celeriac.worker.child.noted_failures import note_failure
@@ -18,6 +19,11 @@ def write_early_failure(context: NodeContext, job: Job) -> bool:
     results = context.config.results
     message = job.arrival.delivery.message
     task = context.tasks[job.head.task]
+
+    # Under a fixed id, an earlier success may be in the way, which only the failure path deletes.
+    mark = read_tick_headers(message.headers).mark
+    if mark is not None and mark.task_id:
+        return False
 
     try:
         record = final_record(job.final_state, job.head, message.reply_to, results, context.clock.wall())

@@ -94,6 +94,12 @@ def mark_of(fields: RequestFields) -> TickMark | None:
     return mark if mark.belongs_to(fields.id) else None
 
 
+def has_fixed_id(fields: RequestFields) -> bool:
+    """Return whether a call is a run of an entry that gives all its runs one id."""
+    mark = mark_of(fields)
+    return mark is not None and bool(mark.task_id)
+
+
 def due_time_of(fields: RequestFields) -> datetime | None:
     """Return when a run of a periodic task was due, or None for any other call."""
     mark = mark_of(fields)
