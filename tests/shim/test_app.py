@@ -561,7 +561,7 @@ def test_beat_needs_no_transport_of_kombu(run, redis_url):
 
 
 @pytest.mark.parametrize(("app_class", "expected"), [("Celery", "1"), ("Celeriac", "2")])
-@pytest.mark.parametrize("backend", ["memory://", "__main__:InDict"])  # the task's process writes to the second
+@pytest.mark.parametrize("backend", ["sqlite:///shop.db", "__main__:InDict"])  # the task's process writes the second
 def test_only_a_native_app_replaces_the_success_of_a_periodic_run_with_a_fixed_id(run, app_class, backend, expected):
     done = run(
         """
@@ -581,8 +581,8 @@ def test_only_a_native_app_replaces_the_success_of_a_periodic_run_with_a_fixed_i
             def delete(self, key):
                 self.values.pop(key, None)
 
-        app = globals()[sys.argv[1]]("shop", broker="memory://", backend=sys.argv[2])
-        app.conf.state_backend = "memory://"
+        app = globals()[sys.argv[1]]("shop", broker="sqlite:///shop.db", backend=sys.argv[2])
+        app.conf.state_backend = "sqlite:///shop.db"
         numbers = itertools.count(1)
         app.task(name="count")(lambda: next(numbers))
         rest = app.task(name="rest")(lambda: None)
