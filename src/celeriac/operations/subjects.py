@@ -51,9 +51,8 @@ def find_messages(connections: Connections, ids: Collection[str]) -> dict[str, M
     """Return the messages of those tasks that wait, run or have a kept failure, as far as a bounded search finds them."""
     messages = {}
     for stored in begun_tasks(connections.app, [*ids]):
-        # The first message of a wait is the one with which the task will go on, so it has the task's own arguments.
-        if stored.journal.wait is not None:
-            messages[stored.task_id] = stored.journal.wait.messages[0]
+        if stored.journal.continuation is not None:
+            messages[stored.task_id] = stored.journal.continuation
 
     letters = connections.letters([each for each in ids if each not in messages])
     messages |= {task_id: letter.message for task_id, letter in letters.items()}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import time
 from pathlib import Path
 
 from celeriac import Celeriac, durable
@@ -22,6 +23,12 @@ def recorded(folder: Path, kind: str) -> list[tuple[str, int]]:
     return sorted((tenant, int(number)) for each, tenant, number in lines if each == kind)
 
 
+def pack_while_held(tenant: str, number: int) -> None:
+    record("packing", tenant, number)
+    while Path("held").exists():
+        time.sleep(0.05)
+
+
 def make_app(**settings) -> Celeriac:
     app = Celeriac("orders", set_as_current=False, **settings)
 
@@ -34,6 +41,13 @@ def make_app(**settings) -> Celeriac:
         with durable.undo("charge", refund.si(tenant, number)):
             durable.step("pay", record, "charge", tenant, number)
             durable.wait_for("approval", timeout=86400)
+
+    @app.task(name="shop.pack", durable=True)
+    def pack(tenant, number, note=""):
+        with durable.undo("charge", refund.si(tenant, number)):
+            durable.wait_for("approval", timeout=86400)
+            durable.step("pack", pack_while_held, tenant, number)
+            durable.wait_for("pickup", timeout=86400)
 
     @app.task(name="shop.deliver", durable=True)
     def deliver(tenant, number):

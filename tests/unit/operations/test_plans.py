@@ -8,7 +8,8 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.cli import main
-from celeriac.operations import WaitingFilter, WorkflowFilter, bulk
+from celeriac.operations import InvalidArgument, WaitingFilter, WorkflowFilter, bulk
+from celeriac.operations.tasks import revoking
 from celeriac.operations.waiting import actions
 from support.apps.order_jobs import make_app
 
@@ -60,6 +61,26 @@ def test_a_plan_that_is_too_large_to_be_listed_still_counts_and_changes_all(app,
     plan = action.preview()
     assert (plan.count, len(plan.rows), plan.planned) == (5, 3, None)
     assert action.run(plan).count == 5
+
+
+def test_a_cancellation_goes_through_its_planned_ids_in_pages(app, monkeypatch):
+    monkeypatch.setattr(revoking, "PAGE_SIZE", 2)
+    for _ in range(5):
+        send(app, "mail", "acme")
+    action = app.operations.queues.cancelling("celery", WaitingFilter())
+    plan = action.preview()
+    app.operations.queues.moving("celery", WaitingFilter(), to="slow").run()
+
+    counts = []
+    assert (action.run(plan, counts.append).count, counts) == (5, [2, 4, 5])
+    assert app.operations.queues.cancelling("slow", WaitingFilter()).preview().count == 0
+
+
+def test_a_cancellation_refuses_the_digests_that_an_earlier_version_has_planned(app):
+    plan = bulk.BulkReport(count=1, cursor="[1767225600.0,null]", planned=[bulk.digest_of("order-7")])
+
+    with pytest.raises(InvalidArgument, match="start again"):
+        app.operations.workflows.cancelling(WorkflowFilter()).run(plan)
 
 
 def test_a_cancellation_names_the_calls_that_have_not_started_with_the_nearest_first(app, capsys):

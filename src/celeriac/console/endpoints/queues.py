@@ -19,6 +19,7 @@ from celeriac.console.endpoint import Name, action, query
 from celeriac.operations import BulkAction, WaitingFilter
 from celeriac.operations.monitoring.activity import Period
 from celeriac.operations.tasks.listing import listed_waiting
+from celeriac.operations.tasks.revoking import cancelling_planned
 from celeriac.operations.waiting.actions import DELETING_QUEUE, InEachQueue
 from celeriac.operations.waiting.limits import describe_return_of_calls
 
@@ -110,7 +111,10 @@ def delete(
 @action("queues/cancel")
 def cancel(cluster: Cluster, match: _Match, queue: Name | None = None, page: BulkPage | None = None) -> dict[str, Any]:
     """Cancel the waiting tasks that `match`. Those with certain ids are cancelled with ``tasks/revoke``."""
-    return answer_bulk(_matching(cluster, cluster.operations.queues.cancelling, queue, match), page)
+    by_filter = _matching(cluster, cluster.operations.queues.cancelling, queue, match)
+
+    # One plan covers all queues. Its ids are cancelled once, and not again for each queue.
+    return answer_bulk(cancelling_planned(cluster.operations.tasks, by_filter), page)
 
 
 @action("queues/run-now")

@@ -19,7 +19,7 @@ from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, Time, action, query
 from celeriac.operations import InvalidArgument
 from celeriac.operations.tasks.listing import Tab, TaskFilter
-from celeriac.operations.tasks.revoking import RevokeIds
+from celeriac.operations.tasks.revoking import RevokeIds, cancelling_planned
 from celeriac.operations.tasks.revoking_running import RevokeMatching
 
 _VALUES_SHOWN = 8
@@ -150,4 +150,5 @@ def revoke(
     if match is None:
         return answer_bulk(RevokeIds(operations.tasks, ids, terminate=terminate), page)
     selection = TaskFilter(task=match.task, queue=match.queue, search=match.search)
-    return answer_bulk(RevokeMatching(operations.tasks, operations.task_list, selection, terminate=terminate), page)
+    by_filter = RevokeMatching(operations.tasks, operations.task_list, selection, terminate=terminate)
+    return answer_bulk(by_filter if terminate else cancelling_planned(operations.tasks, by_filter), page)

@@ -98,7 +98,7 @@ function confirmPlan(dialog, plan, options) {
 
   const what = counted(plan, options);
   const title = `${does} ${what}${body.to ? ` to ${body.to}` : ""}${undosOf(plan)}`;
-  const mayGrow = body.match && !plan.planned && h("p", "These are too many to be fixed one by one, so an older task that comes to match meanwhile may be included.");
+  const mayGrow = body.match && !plan.planned && h("p", "These are too many to be fixed one by one, so the action searches again. It may include an older task that comes to match meanwhile, and miss one that moves.");
   const accepted = new Promise((onclick) => {
     const button = h("button.filled", { onclick, class: !isHarmless && "danger" }, `${verb} ${what}`);
     dialog.show(title, [h("p", consequence), scope, mayGrow, planContent(plan, effect)], "Back", button);

@@ -7,6 +7,8 @@ import { url } from "./widgets.js";
 /** The most rows in each table, and the most tasks that a plan fixes. They are those of console/bulk.py and operations/bulk.py. */
 const ROWS_MAX = 200;
 const PLANNED_MAX = 20000;
+/** The ids of a plan go with each request of its run, which has at most 1 MiB. 20,000 generated ids take 780 kB, but chosen ones may be longer. */
+const PLANNED_BYTES_MAX = 800000;
 const NEARNESS = ["matches", "shared", "may_match", "unknown"];
 
 export const EMPTY_REPORT = {
@@ -15,6 +17,7 @@ export const EMPTY_REPORT = {
 
 const addCounts = (first, second) => ({ ...first, ...Object.fromEntries(Object.entries(second).map(([key, value]) => [key, value + (first[key] ?? 0)])) });
 const distinct = (...lists) => [...new Set(lists.flat())];
+const fitsInRequest = (planned) => planned.length <= PLANNED_MAX && new Blob([JSON.stringify(planned)]).size <= PLANNED_BYTES_MAX;
 const byNearness = (first, second) => NEARNESS.indexOf(first.nearness) - NEARNESS.indexOf(second.nearness);
 
 /** The sum of the earlier pages and a further one, like `add_reports` of the server. */
@@ -33,7 +36,7 @@ export function addReports(total, page) {
     left_out_rows: [...total.left_out_rows, ...page.left_out_rows].sort(byNearness).slice(0, ROWS_MAX),
     error_texts: distinct(total.error_texts, page.error_texts),
     notes: distinct(total.notes, page.notes),
-    planned: planned && planned.length <= PLANNED_MAX ? planned : null,
+    planned: planned && fitsInRequest(planned) ? planned : null,
   };
 }
 

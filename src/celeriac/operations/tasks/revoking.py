@@ -16,6 +16,7 @@ running. These cases decide what an action reports:
 | It is to be cancelled, but has succeeded or is cancelled already. | Left out, with a warning | Nothing changes. |
 | It matches, and is an undo. | Left out, with a warning | Only its own id selects it (`dependents.py`). |
 | It matches, but was sent after the action began. | Left out | The operator has not seen it in the preview. |
+| It is in the plan of a cancellation, and no longer matches. | Counted | The operator has confirmed it. |
 | The search cannot tell whether it matches. | Left out, with a warning | Only a certain match may be changed. |
 | Any other, even if its id is unknown | Counted | A revocation is stored without a search for the task. |
 """
@@ -24,6 +25,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -32,6 +34,7 @@ from celeriac.operations.bulk import (
     PAGE_SIZE,
     BulkAction,
     BulkReport,
+    OnPlannedIds,
     decode_cursor,
     distinct_ids,
     encode_cursor,
@@ -67,6 +70,11 @@ class RevokeIds(BulkAction):
         # A task that has ended is revoked again, which completes a revocation that was interrupted.
         report = revoke_page(self._tasks, ids, terminate=self._terminate, dry_run=dry_run)
         return self._bounds.trim(with_review(report, review))
+
+
+def cancelling_planned(tasks: TaskOperations, by_filter: BulkAction) -> BulkAction:
+    """Return a cancellation by a filter whose run reaches each planned task, even if that has started or gone to sleep."""
+    return OnPlannedIds(by_filter, partial(RevokeIds, tasks, terminate=False))
 
 
 def with_review(report: BulkReport, review: BulkReport) -> BulkReport:

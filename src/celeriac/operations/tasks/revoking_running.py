@@ -24,7 +24,10 @@ from celeriac.operations.waiting.selection import UNREADABLE
 
 
 class RevokeMatching(BulkAction):
-    """Revokes the running tasks that match a filter. With `terminate`, it also stops them."""
+    """Revokes the running tasks that match a filter. With `terminate`, it also stops them.
+
+    Without `terminate`, its plan is for `cancelling_planned`. A termination is meant for a run, so it searches again.
+    """
 
     def __init__(self, tasks: TaskOperations, task_list: TaskList, selection: TaskFilter, *, terminate: bool) -> None:
         self._tasks = tasks
@@ -67,5 +70,5 @@ class RevokeMatching(BulkAction):
             warnings={**report.warnings, **warnings},
             rows=[*map(with_call, shown.rows)],
             left_out_rows=[*map(with_call, shown.left_out_rows)],
-            planned=[digest_of(row.id) for row in report.rows],
+            planned=[digest_of(row.id) if self._terminate else row.id for row in report.rows],
         )

@@ -14,7 +14,7 @@ from celeriac._core.model.ids import created_at
 from celeriac._core.model.message import Message
 from celeriac._core.monitoring.search import Match
 from celeriac._features.durable.journals.messages import without_spent_timers
-from celeriac.operations.bulk import PAGE_SIZE, BulkAction, BulkReport, PlanRow, decode_cursor, digest_of, encode_cursor
+from celeriac.operations.bulk import PAGE_SIZE, BulkAction, BulkReport, PlanRow, decode_cursor, encode_cursor
 from celeriac.operations.connections import Connections
 from celeriac.operations.dependents import Dependents
 from celeriac.operations.subjects import row_of_message
@@ -26,7 +26,11 @@ from celeriac.operations.waiting.selection import UNREADABLE
 
 
 class CancelWaiting(BulkAction):
-    """Cancels the tasks of one queue that match a filter. Raises InvalidArgument."""
+    """Cancels the tasks of one queue that match a filter. Its plan is for `cancelling_planned`.
+
+    Raises:
+        InvalidArgument: The filter is invalid.
+    """
 
     def __init__(self, connections: Connections, tasks: TaskOperations, queue: str, selection: WaitingFilter) -> None:
         self._connections = connections
@@ -49,7 +53,7 @@ class CancelWaiting(BulkAction):
         matching, near_rows = self._compare([each for each in earlier if each.id not in self._bounds.unchecked])
 
         review = review_calls(self._connections, [*matching], matching, terminate=False, words=self._matches.words)
-        selected_ids = [row.id for row in review.rows if self._bounds.allows(row.id)]
+        selected_ids = [row.id for row in review.rows]
         report = with_review(revoke_page(self._tasks, selected_ids, terminate=False, dry_run=dry_run), review)
 
         # Nobody has named these ids, so those that are skipped count as left out.
@@ -65,7 +69,7 @@ class CancelWaiting(BulkAction):
             skipped={},
             left_out_rows=left_out_rows,
             left_out_count=len(left_out_rows),
-            planned=[digest_of(row.id) for row in report.rows],
+            planned=[row.id for row in report.rows],
         )
         return self._bounds.trim(report)
 

@@ -66,11 +66,11 @@ def _end_id_of(connections: Connections, task_id: str, journal: Journal) -> str:
     if journal.caller is not None:
         return ""
 
-    if journal.wait is not None:
-        position = canvas_position_of(connections.app, journal.wait.messages[0])
+    if journal.continuation is not None:
+        position = canvas_position_of(connections.app, journal.continuation)
     elif journal.failure is not None:
         position = canvas_position_of(connections.app, journal.failure.message)
-    else:  # it is running, so its journal has no message
+    else:  # only its worker has its message
         return task_id if is_derived(task_id) else ""
     return "" if position is None else position.end_id or task_id
 

@@ -22,6 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._core.model.marks.durable import TIMER_S_MAX, Caller
+from celeriac._core.model.message import Message
 from celeriac._core.model.states import IGNORED, SUCCESS
 from celeriac._features.durable.rules.records import FAILED_STATES, NO_TIME, REVOKED_BODY, Journal, Revocation, Wait
 from celeriac._features.durable.rules.undos import with_body_end
@@ -30,6 +31,8 @@ CHECKS = 1
 """Numbers the set of refusals and kinds of key that a task gets if it begins now. Raise it with a release that adds one."""
 _EARLY_S = 0.001
 """A deadline this close counts as reached, because brokers round the times of messages."""
+_RESUMED_BY_BYTES_MAX = 8192
+"""The most headers and body in `Journal.resumed_by`. Each step writes the whole journal, so it pays for these bytes."""
 
 
 class Applicant(Struct, frozen=True, kw_only=True):
@@ -233,11 +236,20 @@ def locked(journal: Journal, message: Applicant, token: str, now: float) -> Jour
         revoked_with=message.revoked_with,
         current_message=message.copy,
         token=token,
+        resumed_by=None if is_call else _continuation_to_keep(journal),
         wait=None,
         failure=None,
         successor=None,
         end=journal.end if journal.result else "",
     )
+
+
+def _continuation_to_keep(journal: Journal) -> Message | None:
+    """Return `Journal.resumed_by` for a run that follows a wait, a failure, or a run that was lost."""
+    message = journal.continuation if journal.failure is None else journal.failure.message
+    if message is None or len(message.headers) + len(message.body) > _RESUMED_BY_BYTES_MAX:
+        return None
+    return message
 
 
 def _reacting_to_revocation(journal: Journal) -> Journal:

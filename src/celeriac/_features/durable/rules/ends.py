@@ -18,7 +18,7 @@ def suspended(journal: Journal, wait: Wait) -> Journal:
     """
     if wait.kind != "limit" or journal.revocation:
         journal = between_steps(journal)
-    return replace(journal, wait=wait, has_timers=True)
+    return replace(journal, wait=wait, resumed_by=None, has_timers=True)
 
 
 def ended(journal: Journal, state: str, copy: str, now: float, result: Payload | None = None) -> Journal:
@@ -30,6 +30,7 @@ def ended(journal: Journal, state: str, copy: str, now: float, result: Payload |
     if journal.result is not None:  # a failure after the body, such as a next step that cannot be sent
         return journal
 
+    journal = replace(journal, resumed_by=None)
     if state in FAILED_STATES:
         journal = _without_marks(journal)
     if result is None:

@@ -320,6 +320,11 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     """The call of the durable task by which this one has replaced itself, until that takes over the journal."""
     replaced_digest: str = ""
     """`arguments_digest` once a replacement has taken over the journal, and has put its own stamp into `sent`."""
+    resumed_by: Message | None = None
+    """The continuation of the run in progress, in which the tools of operators read the task's arguments.
+
+    It is None in the run of a sender's message, and if the continuation is too large to be written with each step.
+    """
 
     @property
     def arguments_digest(self) -> str:
@@ -378,6 +383,11 @@ class Journal(Struct, frozen=True, omit_defaults=True):
         if self.failure is not None:
             return self.failure.message
         return self.successor if self.wait is None else self.wait.messages[0]
+
+    @property
+    def continuation(self) -> Message | None:
+        """The message with the task's own arguments that will end its wait, or else `resumed_by`."""
+        return self.resumed_by if self.wait is None else self.wait.messages[0]
 
     @property
     def is_unfinished(self) -> bool:
