@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import dataclass
 
 import httpx
 import pytest
@@ -405,6 +406,38 @@ def test_a_slip_in_an_event_is_refused_unless_it_is_forced(app, console, worker,
     assert "waits for 'approval'" in post(console, "task/notify", id=task_id, name="shipped")["warning"]
     assert main(["notify", task_id, "aproval"], app=app) == 0
     assert "did you mean 'approval'?" in capsys.readouterr().err
+
+
+@dataclass
+class Approval:
+    ok: bool
+    amount: int = 0
+
+
+def test_an_unknown_field_is_refused_from_a_person_unless_it_is_forced_and_taken_from_a_program(app, console, capsys):
+    @app.task(name="pay", durable=True, shared=False)
+    def pay():
+        return durable.wait_for("approval", Approval).amount
+
+    slip = {"ok": True, "amuont": 5}
+    event = {"name": "approval", "value_json": json.dumps(slip)}
+    with start_worker(app, perform_ping_check=False):
+        results = corrected, by_form, by_command, by_program = [pay.delay() for _ in range(4)]
+        for result in results:
+            wait_named(console, result.id, "approval")
+
+        text = refusal(console, "task/notify", id=corrected.id, **event)
+        assert 'has the unknown field "amuont"' in text
+        assert 'check "Send anyway"' in text
+        assert main(["notify", corrected.id, "approval", json.dumps(slip)], app=app) == 2
+        assert 'has the unknown field "amuont"' in " ".join(capsys.readouterr().err.split())
+        assert app.operations.tasks.journal(corrected.id).events == []
+
+        post(console, "task/notify", id=corrected.id, name="approval", value_json='{"ok": true, "amount": 5}')
+        post(console, "task/notify", id=by_form.id, force=True, **event)
+        assert main(["notify", by_command.id, "approval", json.dumps(slip), "--force"], app=app) == 0
+        assert by_program.notify("approval", slip)
+        assert [result.get(WAIT_S) for result in results] == [5, 0, 0, 0]
 
 
 def test_a_reply_says_whether_anything_has_changed(console):

@@ -31,7 +31,11 @@ the value is not stored because the task has yet to read another one with this k
 @click.argument("name", type=NAME)
 @click.argument("value", metavar="[JSON]", required=False, type=JsonType(object, '\'"yes"\' or \'{"by": "ann"}\''))
 @click.option("--key", metavar="KEY", help="Do not send the event if one with this name and key was sent before.")
-@click.option("--force", is_flag=True, help="Also send a value that does not fit the type that the task waits for.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Also send a value that does not fit the type that the task waits for, or has a field that this type lacks.",
+)
 @click.option(
     "--wait",
     "wait_s",

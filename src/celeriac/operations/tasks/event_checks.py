@@ -55,6 +55,23 @@ def check_typed_event(app: AppLike, task_id: str, name: str, value: object) -> N
         raise InvalidArgument("value", f"the task waits for {name!r} as {misfit.expected.text}: {misfit.reason}")
 
 
+def check_typed_fields(app: AppLike, task_id: str, name: str, value: object, key: str | None) -> None:
+    """Raise `InvalidArgument` for a field that the awaited type lacks.
+
+    A wait takes such a value, so that a program may send a new field before the workers are deployed. From a person,
+    that field is probably a misspelt one, and the task would go on with the default of the field that was meant.
+    """
+    misfit = _misfit(app, task_id, name, value, key=key, refuses_unknown_fields=True)
+    if misfit is None or _misfit(app, task_id, name, value) is not None:  # `notify` reports the other misfits
+        return
+
+    reason = f"the task waits for {name!r} as {misfit.expected.text}: {misfit.reason}"
+    advice = "Correct the value. If a deploy has changed the type, force the event with --force"
+    error = InvalidArgument("value", f"{reason}. {advice}")
+    error.misfit = reason
+    raise error
+
+
 def event_warning(app: AppLike, task_id: str, name: str, value: object) -> str:
     """Return why an event would not end the wait that its task is in, or else an empty text."""
     if (misfit := _misfit(app, task_id, name, value)) is not None:
@@ -85,9 +102,19 @@ def _describe_waiting_member(app: AppLike, task_id: str, name: str) -> str:
     return f"its member {member.task}[{member_id}] {verb}"
 
 
-def _misfit(app: AppLike, task_id: str, name: str, value: object, *, is_typed: bool = False) -> Misfit | None:
+def _misfit(
+    app: AppLike,
+    task_id: str,
+    name: str,
+    value: object,
+    *,
+    key: str | None = None,
+    is_typed: bool = False,
+    refuses_unknown_fields: bool = False,
+) -> Misfit | None:
     try:
         stored = find_stored(app, task_id)
-        return misfit_of(stored, new_event(stored, name, value, None), is_typed=is_typed)
+        event = new_event(stored, name, value, key)
+        return misfit_of(stored, event, is_typed=is_typed, refuses_unknown_fields=refuses_unknown_fields)
     except (CeleriacError, ValueError):  # sending the event reports an unreadable journal, name or value
         return None

@@ -10,11 +10,12 @@ from typing import Annotated, Any, Literal, TypedDict, TypeVar
 
 import msgspec
 import pytest
+import typing_extensions
 from typing_extensions import Required
 
 from celeriac import durable
 from celeriac._core.wire.codec.codec import codec_of
-from celeriac._core.wire.codec.shapes import find_misfit
+from celeriac._core.wire.codec.shapes import Shape, find_misfit
 from celeriac._features.durable.journals.event_types import EventType, encode_event_type
 from celeriac.operations import InvalidArgument
 from celeriac.testing import Sandbox
@@ -151,6 +152,81 @@ def test_a_shape_leaves_conversions_and_validators_to_pydantic():
         Annotated[model(str), pydantic.BeforeValidator(lambda data: {"by": "ann"})],
     ]:
         assert_refuses_only_what_the_codec_does(annotation, refuses=False)
+
+
+def unknown_field_in(annotation, value) -> str:
+    """Return the misfit of a value that the wait itself would take."""
+    assert codec_of(annotation).fits(value), (annotation, value)
+    shape = msgspec.msgpack.decode(encode_event_type(annotation, with_choices=True), type=EventType).shape
+    assert not find_misfit(shape, value, "value")
+    return find_misfit(shape, value, "value", refuses_unknown_fields=True)
+
+
+class Tagged(msgspec.Struct, tag=True):
+    by: str
+
+
+@pytest.mark.parametrize(
+    ("annotation", "known"),
+    [
+        (Approval, {"by": "ann", "level": "high"}),
+        (Rejection | None, {"reason": "no"}),
+        (Renamed, {"by": 1}),
+        (Tagged, {"type": "Tagged", "by": "ann"}),
+        (Form, {"by": 1.5}),
+        (make_dataclass("Empty", []), {}),
+    ],
+)
+def test_a_type_with_fixed_fields_knows_no_others_at_any_level(annotation, known):
+    holder = make_dataclass("Holder", [("inner", annotation)])
+    slip = known | {"amuont": 5}
+
+    assert not unknown_field_in(annotation, known)
+    assert 'value has the unknown field "amuont"' in unknown_field_in(annotation, slip)
+    assert 'value[1] has the unknown field "amuont"' in unknown_field_in(list[annotation], [known, slip])
+    assert 'value.inner has the unknown field "amuont"' in unknown_field_in(holder, {"inner": slip})
+
+
+def test_the_fields_of_a_value_have_to_be_those_of_one_member_of_a_union():
+    assert not unknown_field_in(Approval | Rejection, {"reason": "no"})
+    assert "unknown field" in unknown_field_in(Approval | Rejection, {"by": "ann", "reason": "no"})
+
+
+def test_no_field_is_unknown_to_a_type_that_is_open_or_was_recorded_without_its_fields():
+    wide = make_dataclass("Wide", [(f"field_{number}", int, 0) for number in range(200)])
+
+    class Extra(typing_extensions.TypedDict, extra_items=int):
+        by: str
+
+    for annotation in (dict[str, Any], Approval | dict[str, Any], Extra, wide):
+        assert not unknown_field_in(annotation, {"by": "ann", "field_7": 5}), annotation
+
+    of_earlier_version = Shape("Approval", ("dict",), fields={"by": Shape()})
+    assert not find_misfit(of_earlier_version, {"by": "ann", "who": 5}, "value", refuses_unknown_fields=True)
+
+
+def test_the_aliases_of_a_pydantic_model_count_as_its_fields():
+    pydantic = pytest.importorskip("pydantic")
+
+    class Aliased(pydantic.BaseModel):
+        user_id: int = pydantic.Field(0, alias="userId")
+        city: str = pydantic.Field("", validation_alias=pydantic.AliasPath("address", "city"))
+        note: str = pydantic.Field("", validation_alias=pydantic.AliasChoices("text", pydantic.AliasPath("notes", 0)))
+
+    class Open(Aliased, extra="allow"):
+        pass
+
+    class Converting(Aliased):
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def rename(cls, data):
+            return {"userId": data["user"]}
+
+    for value in ({"user_id": 1}, {"userId": 1}, {"address": {"city": "Graz"}}, {"text": "a"}, {"notes": ["a"]}):
+        assert not unknown_field_in(Aliased, value), value
+    assert unknown_field_in(Aliased, {"user": 1}) == 'value has the unknown field "user"'
+    assert not unknown_field_in(Open, {"user": 1})
+    assert not unknown_field_in(Converting, {"user": 1})
 
 
 def test_a_large_type_is_recorded_without_its_fields():

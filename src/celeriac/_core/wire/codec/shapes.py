@@ -12,6 +12,7 @@ import types
 import typing
 from collections.abc import Mapping
 from enum import Enum, EnumMeta
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -52,6 +53,8 @@ class Shape(msgspec.Struct, frozen=True, omit_defaults=True):
     """The shape of each item of an array."""
     members: tuple[Shape, ...] = ()
     """The members of a union, one of which has to fit."""
+    other_keys: tuple[str, ...] | None = None
+    """The keys that the type reads besides `fields`, such as aliases. None if it takes any key, or if that is not known."""
 
 
 _NULL = Shape("None", ("NoneType",))
@@ -141,6 +144,7 @@ class ShapeReader:
             ("dict",),
             fields={field.encode_name: self._of_info(field.type, depth - 1, simple) for field in fields},
             optional=tuple(field.encode_name for field in fields if field.name not in required),
+            other_keys=_other_keys_of(info, cls) if depth else None,
         )
 
     def _of_class(self, cls: Any, depth: int) -> Shape:
@@ -191,13 +195,43 @@ class ShapeReader:
 
         fields: dict[str, Shape] = {}
         optional: list[str] = []
+        alias_keys: list[str] = []
         for name, field in schema["schema"]["fields"].items() if depth else ():
             shape = self._of_schema(field["schema"], schema.get("config", {}), depth - 1)
             has_alias = "validation_alias" in field  # its data may then be under another key
             fields[name] = Shape(describe(shape)) if has_alias else shape
             if has_alias or _may_have_default(field["schema"]):
                 optional.append(name)
-        return Shape(cls.__name__, ("dict",), fields=fields, optional=tuple(optional))
+            if has_alias:
+                alias_keys += [key for key in _keys_of_alias(field["validation_alias"]) if key != name]
+
+        has_fixed_fields = depth > 0 and schema.get("config", {}).get("extra_fields_behavior") != "allow"
+        other_keys = tuple(alias_keys) if has_fixed_fields else None
+        return Shape(cls.__name__, ("dict",), fields=fields, optional=tuple(optional), other_keys=other_keys)
+
+
+def _other_keys_of(
+    info: infos.StructType | infos.DataclassType | infos.TypedDictType, cls: Any
+) -> tuple[str, ...] | None:
+    """Return `Shape.other_keys` of a class that msgspec describes."""
+    if isinstance(info, infos.StructType) and info.tag_field is not None:
+        return (info.tag_field,)
+
+    # A TypedDict may declare `extra_items`. Without those, the attribute is missing or is a sentinel.
+    extra_items = getattr(cls, "__extra_items__", None)
+    declares_extra_items = extra_items is not None and not repr(extra_items).endswith("NoExtraItems")
+    return None if declares_extra_items else ()
+
+
+def _keys_of_alias(alias: str | list[Any]) -> list[str]:
+    """Return the keys under which pydantic looks for a field.
+
+    An alias is a key such as ``"userId"``, a path such as ``["user", "id"]``, or a list of such paths.
+    """
+    if isinstance(alias, str):
+        return [alias]
+    paths = alias if isinstance(alias[0], list) else [alias]
+    return [path[0] for path in paths]
 
 
 def _may_have_default(schema: Mapping[str, Any]) -> bool:
@@ -252,13 +286,17 @@ def without_booleans_as_numbers(shape: Shape) -> Shape:
     )
 
 
-def find_misfit(shape: Shape, data: Any, path: str) -> str:
-    """Return where deserialized data misses a shape, or an empty text. It names fields and kinds, never values."""
+def find_misfit(shape: Shape, data: Any, path: str, *, refuses_unknown_fields: bool = False) -> str:
+    """Return where deserialized data misses a shape, or an empty text. It names fields and kinds, never values.
+
+    A codec usually accepts a field that its type lacks. With `refuses_unknown_fields`, that is a misfit too.
+    """
+    misfit_in = partial(find_misfit, refuses_unknown_fields=refuses_unknown_fields)
     if type(data) not in _KINDS:  # the serializer has kept a type that JSON lacks
         return ""
 
     if shape.members:
-        misfits = [find_misfit(member, data, path) for member in shape.members]
+        misfits = [misfit_in(member, data, path) for member in shape.members]
         return "; or ".join(dict.fromkeys(misfits)) if all(misfits) else ""
     if shape.choices and data not in shape.choices:
         return f"{path} must be one of {describe(shape)}"
@@ -268,11 +306,21 @@ def find_misfit(shape: Shape, data: Any, path: str) -> str:
     for name, field in shape.fields.items():
         if name not in data and name not in shape.optional:
             return f'{path} needs the field "{name}"'
-        if name in data and (misfit := find_misfit(field, data[name], f"{path}.{name}")):
+        if name in data and (misfit := misfit_in(field, data[name], f"{path}.{name}")):
             return misfit
+
+    if refuses_unknown_fields and (unknown_keys := _unknown_keys(shape, data)):
+        return f'{path} has the unknown field "{unknown_keys[0]!s:.100}"'
 
     if shape.item is not None:
         for at, item in enumerate(data):
-            if misfit := find_misfit(shape.item, item, f"{path}[{at}]"):
+            if misfit := misfit_in(shape.item, item, f"{path}[{at}]"):
                 return misfit
     return ""
+
+
+def _unknown_keys(shape: Shape, data: Any) -> list[Any]:
+    """Return the keys of an object that a type with fixed fields does not have."""
+    if shape.other_keys is None:
+        return []
+    return [key for key in data if key not in shape.fields and key not in shape.other_keys]

@@ -17,7 +17,7 @@ from celeriac._core.wire.codec.shapes import Shape, ShapeReader, describe
 from celeriac._features.durable.rules.records import Wait
 
 _DEPTH_MAX = 4
-_SHAPE_BYTES_MAX = 1500
+_SHAPE_BYTES_MAX = 2000
 """A shape has as many levels of fields as fit into this."""
 _TEXT_CHARS_MAX = 400
 
