@@ -88,16 +88,20 @@ export const cancelWorkflowsButton = (page, body, which = "") =>
 const randomKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
 /**
- * The fields of the form for an event, with the wait that it answers and the type that the task expects.
+ * The fields of the form for an event, with the task that gets it, the wait that it answers and the type that the task expects.
  * `events` are those that the page shows the task waiting for.
  */
 function eventFields(page, id, events) {
   const name = h("input", { name: "name", required: true, value: events[0] ?? "" });
   const waitId = h("input", { name: "wait", type: "hidden" });
+  const recipient = h("p.recipient", "To the task ", h("span.mono", id));
   const about = h("p", { hidden: !events.length }, "Looking up the wait…");
   const expected = h("p", { hidden: true });
 
-  const show = ({ durable }) => {
+  const show = ({ name: taskName, arguments: text, durable }) => {
+    const call = text ? `${taskName}(${text})` : taskName;
+    if (call) recipient.append(h("span.mono.two-lines", { title: call }, call));
+
     if (events.length) {
       const wait = durable?.wait;
       waitId.value = wait?.id ?? "";
@@ -117,6 +121,7 @@ function eventFields(page, id, events) {
   else get("task", { id, members_max: 1 }).then(show, (error) => about.replaceChildren(sentence(error.message)));
 
   return [
+    recipient,
     about,
     ["Name", [name, waitId, h("input", { name: "key", type: "hidden", value: randomKey() })]],
     ["Value, as JSON", h("input", { name: "value", autofocus: events.length > 0 })],

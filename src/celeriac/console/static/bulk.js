@@ -130,6 +130,7 @@ async function run(options) {
       const content = [progressBar(progress), h("p", "Keep this page open. If you stop, the action is listed as unfinished.")];
       return dialog.show(`${verb} ${counted(plan, options)}`, content, "Stop");
     };
+    dialog.element.classList.add("under-way");
     onPage(changed);
     toast(outcome(plan, await requestPages(options, plan, onPage), options));
     options.onDone?.();

@@ -3,10 +3,11 @@
 // Such a page has the answer of its endpoint in `page.data.list`, and the ids of the checked rows in `page.state.selected`.
 // After "Select all", that has `ALL` and the ids of the rows that were unchecked since. The buttons then act on the filter,
 // as those for all that match do, and spare these rows.
+// A selection lasts for as long as its filter does, also from one page of the list to another.
 
 import { get } from "./api.js";
 import { h } from "./dom.js";
-import { sentence } from "./format.js";
+import { count, sentence } from "./format.js";
 import { card, searchBox, select, table, toast } from "./widgets.js";
 
 export const PAGE_SIZE = 50;
@@ -21,6 +22,26 @@ export const searchFields = (page, nameLabel, allNames) => [
   searchBox("Search words, or tenant=acme", page.params.search, (search) => filter(page, { search }), true),
   select(nameLabel, page.params.task, options(allNames, page.info.task_names), (task) => filter(page, { task })),
 ];
+
+const filterOf = (name, { cursor, ...params }) => JSON.stringify([name, Object.entries(params).sort()]);
+
+/**
+ * The `state` with which a page opens after `previous`: the selection, if it is another page of the same list.
+ * `earlierRows` are the checked rows of the pages that are no longer in view.
+ */
+export function keptSelection(previous, name, params) {
+  const isSameList = previous?.state.selected && filterOf(previous.name, previous.params) === filterOf(name, params);
+  if (!isSameList) return {};
+
+  const { selected, rows = [] } = previous.state;
+  return { selected, earlierRows: [...checkedOnOtherPages(previous, rows), ...rows.filter(({ id }) => selected.has(id))] };
+}
+
+/** The rows that were checked one by one, and are not among the `rows` in view. */
+function checkedOnOtherPages(page, rows) {
+  const { selected, earlierRows = [] } = page.state;
+  return earlierRows.filter(({ id }) => selected.has(id) && !rows.some((row) => row.id === id));
+}
 
 export const isAllSelected = (page) => Boolean(page.state.selected?.has(ALL));
 
@@ -78,6 +99,12 @@ function buttons(page, { rows, noun, isFiltered, actions }, hasOtherPages) {
     return actions(null, checked.length ? ` ${checked.length} selected` : all);
   }
 
+  const elsewhere = checkedOnOtherPages(page, rows);
+  if (elsewhere.length) {
+    const both = [...elsewhere, ...checked];
+    return [h("span.faint", `The selection includes ${count(elsewhere.length, "row")} of other pages.`), actions(both, ` ${both.length} selected`)];
+  }
+
   // When the checked rows leave the list, a button for all rows must not take the place of theirs.
   if (checked.length) return [hasOtherPages && h("span.faint", "Only rows of this page are selected."), actions(checked, ` ${checked.length} selected`)];
 
@@ -97,6 +124,7 @@ function buttons(page, { rows, noun, isFiltered, actions }, hasOtherPages) {
 export function listCard(page, list) {
   const { title, columns, rows, whenEmpty, actions, mayHaveMore } = list;
   page.state.selected ??= new Set();
+  page.state.rows = rows;
 
   const hasOtherPages = Boolean(mayHaveMore || page.params.cursor);
   const canAct = actions(rows, "").some(Boolean);

@@ -10,6 +10,7 @@ import { unfinishedNotices } from "./bulk.js";
 import { h, update } from "./dom.js";
 import { restoreFocus, watchFocus } from "./focus.js";
 import { compact, sentence, sum } from "./format.js";
+import { keptSelection } from "./list.js";
 import limits from "./pages/limits.js";
 import overview from "./pages/overview.js";
 import { performance, taskStats } from "./pages/performance.js";
@@ -20,7 +21,7 @@ import tasks from "./pages/tasks.js";
 import workers from "./pages/workers.js";
 import workflows from "./pages/workflows.js";
 import { guardStaleContent, noteChanges, noteDrawn } from "./stale.js";
-import { badge, card, empty, estimated, go, icon, ignoreSecondClicks, searchBox, url } from "./widgets.js";
+import { badge, card, closeQuestions, empty, estimated, go, icon, ignoreSecondClicks, searchBox, url } from "./widgets.js";
 
 const PAGES = new Map(Object.entries({ overview, tasks, task, performance, "task-stats": taskStats, workflows, queues, queue, workers, schedules, limits }));
 const SECTIONS = { overview: "Overview", tasks: "Tasks", performance: "Performance", workflows: "Workflows", queues: "Queues", workers: "Workers", schedules: "Schedules", limits: "Limits" };
@@ -47,7 +48,7 @@ function address() {
 function open() {
   const { name, params } = address();
   const view = PAGES.get(name) ?? overview;
-  const opened = { view, name, address: location.hash, info, params, data: {}, errors: {}, state: {} };
+  const opened = { view, name, address: location.hash, info, params, data: {}, errors: {}, state: keptSelection(page, name, params) };
   opened.requests = new Map();
   opened.restsUntil = {};
   opened.draw = () => page === opened && draw();
@@ -60,6 +61,7 @@ function open() {
   };
   opened.isNew = page?.view !== view;
   page = opened;
+  closeQuestions();
   scrollTo(0, 0);
   draw();
   load(page, true);
