@@ -6,6 +6,7 @@ not forked has to import it.
 
 from __future__ import annotations
 
+import logging
 import traceback
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -15,7 +16,9 @@ from msgspec import Struct
 
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError, LoginRefused
 from celeriac._core.model.ports import Broker
+from celeriac._core.model.ports.backlog import has_deleted_tasks
 from celeriac._core.model.stores.state_keys import BUCKETS, entries_prefix, schedule_prefix
+from celeriac._core.rules.wording import counted
 from celeriac._core.runtime.background import run_within
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_SOFTWARE, EXIT_UNAVAILABLE, CommandError, to_command_error
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT
@@ -24,10 +27,14 @@ from celeriac.worker.start_check import CheckFailure, CheckOutcome, CheckResult,
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
+log = logging.getLogger("celeriac.worker")
+
 _WAIT_MAX_S = 60.0
 """Long enough for any reasonable connect timeout, and for purging a few million messages."""
 _SCHEDULES_WAIT_S = 5.0
 """How long the schedules are read for the banner. On a store such as S3, that takes hundreds of requests."""
+_DELETIONS_WAIT_S = 5.0
+"""How long the start waits for the completion of a killed deletion, which has left at most one page of tasks."""
 
 
 class StoreCheck(Struct, frozen=True, kw_only=True):
@@ -65,6 +72,7 @@ class StoreCheck(Struct, frozen=True, kw_only=True):
                 purged = _purge(app, broker, self.purge)
             if stores.backend is not None:
                 stores.backend.open()
+            _complete_deletions_in_time(app, broker)
             lacks_scheduler = self.asks_for_scheduler and _lacks_scheduler_in_time(app)
         except LoginRefused:
             raise
@@ -107,6 +115,27 @@ def _purge(app: Celeriac, broker: Broker, queues: Sequence[str]) -> int:
         return sum(app._celeriac.operations.queues.purge(queue) for queue in queues)
     finally:
         app._celeriac.close_connections()  # `app.close` would also end its being the current app
+
+
+def _complete_deletions_in_time(app: Celeriac, broker: Broker) -> None:
+    """End the tasks that a killed deletion has left. If that takes long, it goes on in the background."""
+    # The worker can run its tasks without this, so an error here must not keep it from starting.
+    with suppress(CeleriacError):
+        if has_deleted_tasks(broker.backlog):
+            run_within(_DELETIONS_WAIT_S, lambda: _complete_deletions(app), "celeriac-check")
+
+
+def _complete_deletions(app: Celeriac) -> None:
+    operations = app._celeriac.operations.without_pickle  # a node runs no code of the app's tasks
+    try:
+        with closing(operations):
+            count = operations.queues.complete_deletions()
+    except Exception as error:  # noqa: BLE001 - nobody reads the outcome of this thread
+        log.warning("An interrupted deletion could not be completed: %s", error)
+        return
+
+    if count:
+        log.info("Completed the interrupted deletion of %s", counted(count, "task"))
 
 
 def _lacks_scheduler_in_time(app: Celeriac) -> bool:

@@ -12,6 +12,7 @@ from msgspec.structs import asdict
 
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.message import WaitingState
+from celeriac._core.model.ports.backlog import DELETING_QUEUE
 from celeriac.console.as_data import task_to_dict
 from celeriac.console.bulk import BulkPage, answer_bulk
 from celeriac.console.cluster import Cluster
@@ -20,7 +21,7 @@ from celeriac.operations import BulkAction, WaitingFilter
 from celeriac.operations.monitoring.activity import Period
 from celeriac.operations.tasks.listing import listed_waiting
 from celeriac.operations.tasks.revoking import cancelling_planned
-from celeriac.operations.waiting.actions import DELETING_QUEUE, InEachQueue
+from celeriac.operations.waiting.actions import InEachQueue
 from celeriac.operations.waiting.limits import describe_return_of_calls
 
 _COUNTS_SHOWN = 10

@@ -28,7 +28,7 @@ from celeriac._core.model.marks.durable import NOTIFY_TASK
 from celeriac._core.model.marks.equal_calls import read_stamp
 from celeriac._core.model.marks.snoozes import snoozes_in
 from celeriac._core.model.message import Message
-from celeriac._core.model.ports.backlog import Change, ScannedMessage
+from celeriac._core.model.ports.backlog import DELETING_QUEUE, Change, ScannedMessage
 from celeriac._core.model.ports.transfer import SharedBrokerTransfer
 from celeriac._core.model.stores.blobs import BLOB
 from celeriac._core.monitoring.worker_registry import LOST_S
@@ -41,7 +41,7 @@ from celeriac.operations.bulk import PAGE_SIZE
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import LISTED_MAX, request_of
 from celeriac.operations.tasks.details import TaskOperations
-from celeriac.operations.waiting.actions import DELETING_QUEUE, DeleteMatching, without_lane
+from celeriac.operations.waiting.actions import DeleteMatching, without_lane
 
 Obstacle = Literal[
     "unknown", "durable", "atomic", "coroutine", "encrypted", "offloaded", "ordered", "paused", "parked", "shared"

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from celeriac._core.model.calls.hidden import MASK
 from celeriac._core.model.errors import CeleriacError, InvalidArgument
 from celeriac._core.model.message import Message, WaitingState
+from celeriac._core.model.ports.backlog import DELETING_QUEUE
 from celeriac._core.model.runs.progress import Progress
 from celeriac._core.model.states import REVOKED, SUCCESS
 from celeriac._core.monitoring.counts import QueueCounts
@@ -41,7 +42,7 @@ from celeriac.operations.monitoring.workers import ActiveTask, WorkerOperations
 from celeriac.operations.state_words import RESERVED, RUNNING, kept_state
 from celeriac.operations.subjects import cancelled_among
 from celeriac.operations.task_state import evidence_of_letters, state_of
-from celeriac.operations.waiting.actions import DELETING_QUEUE, Matcher, WaitingFilter
+from celeriac.operations.waiting.actions import Matcher, WaitingFilter
 from celeriac.operations.waiting.queues import QueueOperations
 from celeriac.operations.waiting.reading import WaitingTask, describe_waiting, state_of_waiting
 from celeriac.operations.waiting.selection import CallMatcher, key_names

@@ -19,11 +19,10 @@ from typing import NamedTuple
 from celeriac._core.model.ids import one_or_many
 from celeriac._core.model.message import Depth, PeekedMessage, WaitingState
 from celeriac._core.model.ports import Backlog
-from celeriac._core.model.ports.backlog import QueueMeasure
+from celeriac._core.model.ports.backlog import DELETING_QUEUE, QueueMeasure
 from celeriac._core.monitoring.depths import DepthCache, reuse_until
 from celeriac._core.monitoring.samples import sample_within_bytes
 from celeriac.operations.connections import Connections
-from celeriac.operations.waiting.actions import DELETING_QUEUE
 
 _INTERVAL_MIN_S = 0.5
 _WINDOW_S = 30.0

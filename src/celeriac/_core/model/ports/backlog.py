@@ -14,6 +14,8 @@ from typing import Literal, NamedTuple
 
 from celeriac._core.model.message import Message, PeekedMessage, WaitingState
 
+DELETING_QUEUE = "celeriac.deleting"
+"""Holds deleted tasks until their states are stored. No worker consumes it."""
 SEEK_RANGE = 500
 """How many messages the caller has to scan from a cursor of `Backlog.seek` or `Backlog.seek_delayed`."""
 DELAYED_SEARCH_MAX = 5000
@@ -130,3 +132,15 @@ class Backlog(ABC):
     @abstractmethod
     def measure(self, queue: str, mark: object = None) -> QueueMeasure:
         """Count the waiting messages, and those that have arrived since the measure that returned `mark`."""
+
+
+def has_deleted_tasks(backlog: Backlog | None) -> bool:
+    """Return whether `DELETING_QUEUE` has a task, because a deletion is under way or was killed."""
+    if backlog is None:
+        return False
+
+    # A page may be empty without being the last one.
+    page = backlog.scan(DELETING_QUEUE, None, None, 1)
+    while not page.messages and page.cursor is not None:
+        page = backlog.scan(DELETING_QUEUE, None, page.cursor, 1)
+    return bool(page.messages)

@@ -32,6 +32,7 @@ const REASONS = {
   dead_letter: ["Dead letter", "bad"],
   superseded: ["Superseded by a later call", "wait"],
   cancelled: ["Cancelled", "muted"],
+  deleted: ["Deleted", "muted"],
   not_searched: ["Possibly in a long queue", "wait"],
   not_found: ["Not found", "muted"],
 };
