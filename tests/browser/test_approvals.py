@@ -181,3 +181,84 @@ def test_deleting_a_failure_does_not_claim_to_delete_its_workflow(orders, shop, 
     expect(page.locator(".toast")).to_have_text("Deleted 1 workflow's failure.")
     await_failures(shop, 0)
     assert shop.operations.tasks.journal(delivery.id) is not None
+
+
+def test_the_form_for_an_event_names_its_task_and_closes_when_the_page_changes(orders, shop, page):
+    orders.start_worker("-c", "1", "-Q", "celery")
+    first, second = (shop.tasks["shop.review"].delay(tenant) for tenant in ("acme", "globex"))
+    shop.tasks["shop.order"].delay("initech")
+    await_approvals(shop, 3)
+    dialog = page.get_by_role("dialog")
+
+    page.goto(f"#/task?id={first.id}")
+    expect(page.locator("#page")).to_contain_text("tenant='acme'")
+    for label in ("Send event", "Cancel"):
+        page.goto(f"#/task?id={second.id}")
+        expect(page.locator("#page")).to_contain_text("tenant='globex'")
+        if label == "Cancel":
+            page.get_by_text("More").click()
+        page.get_by_role("button", name=label, exact=True).click()
+        expect(dialog).to_contain_text("tenant='globex'")
+        page.go_back()
+        expect(page.locator("#page")).to_contain_text("tenant='acme'")
+        expect(dialog).to_have_count(0)
+
+    page.goto("#/workflows?search=initech")
+    page.get_by_role("button", name="Send event").click()
+    expect(dialog.locator(".recipient")).to_contain_text("shop.review(tenant='initech-desk'")
+    look(page, "recipient")
+    await_approvals(shop, 3)
+
+
+def test_a_selection_stays_on_another_page_of_its_list_and_ends_with_its_filter(orders, shop, page):
+    orders.start_worker("-c", "1", "-Q", "celery")
+    for number in range(54):
+        shop.tasks["shop.review"].delay(f"acme-{number}")
+    eventually(lambda: shop.operations.workflows.count(WorkflowFilter(awaits="approval")).count == 54, WAIT_S)
+    checkboxes = page.locator("tbody").get_by_role("checkbox")
+    button = page.locator(".card header button")
+
+    def turn_to(label: str, row_count: int) -> None:
+        page.get_by_role("link", name=label).click()
+        expect(checkboxes).to_have_count(row_count)
+
+    page.goto("#/workflows")
+    checkboxes.first.click()
+    turn_to("Next page", 4)
+    checkboxes.first.click()
+    expect(button).to_have_text("Cancel 2 selected")
+    button.click()
+    expect(page.get_by_role("dialog").locator("h2")).to_have_text("Cancels 2 workflows")
+    page.keyboard.press("Escape")
+
+    type_into(page, "Search words", "acme")
+    expect(checkboxes).to_have_count(50)
+    expect(button).to_have_text("Cancel all that match")
+
+    page.get_by_label("Select all").click()
+    checkboxes.first.click()
+    spared_id = page.locator("tbody tr").first.get_attribute("data-key")
+    turn_to("Next page", 4)
+    expect(button).to_have_text("Cancel all that match except 1")
+    expect(checkboxes.first).to_be_checked()
+    turn_to("First page", 50)
+    expect(checkboxes.first).not_to_be_checked()
+    turn_to("Next page", 4)
+
+    button.click()
+    confirm(page, "Cancel")
+    expect(page.locator(".toast")).to_have_text("Cancelled 53 workflows.")
+    await_approvals(shop, 1)
+    assert shop.operations.workflows.list(WorkflowFilter(awaits="approval")).workflows[0].id == spared_id
+
+
+def test_a_plan_with_more_ids_than_a_request_holds_is_carried_out_by_its_filter(shop, page):
+    with shop.batch():
+        for number in range(4500):
+            shop.tasks["shop.mail"].apply_async(["acme"], task_id=f"{number:0250}")
+
+    page.goto("#/tasks?tab=waiting&search=tenant%3Dacme")
+    page.get_by_role("button", name="Cancel all that match").click()
+    expect(page.get_by_role("dialog")).to_contain_text("so the action searches again")
+    confirm(page, "Cancel")
+    expect(page.locator(".toast")).to_have_text("Cancelled 4,500 tasks.")
