@@ -12,7 +12,6 @@ from msgspec.structs import asdict
 
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.message import WaitingState
-from celeriac._core.model.ports.backlog import DELETING_QUEUE
 from celeriac.console.as_data import task_to_dict
 from celeriac.console.bulk import BulkPage, answer_bulk
 from celeriac.console.cluster import Cluster
@@ -21,7 +20,7 @@ from celeriac.operations import BulkAction, WaitingFilter
 from celeriac.operations.monitoring.activity import Period
 from celeriac.operations.tasks.listing import listed_waiting
 from celeriac.operations.tasks.revoking import cancelling_planned
-from celeriac.operations.waiting.actions import InEachQueue
+from celeriac.operations.waiting.actions import InEachQueue, is_internal
 from celeriac.operations.waiting.limits import describe_return_of_calls
 
 _COUNTS_SHOWN = 10
@@ -171,8 +170,8 @@ def _matching(
     if queue is not None:
         return make_action(queue, selection)
 
-    # `DELETING_QUEUE` is an internal queue that holds deleted tasks until their states are stored.
-    names = [each.queue for each in cluster.operations.queues.list() if each.queue not in {except_in, DELETING_QUEUE}]
+    listed = [each.queue for each in cluster.operations.queues.list()]
+    names = [name for name in listed if name != except_in and not is_internal(name)]
     return InEachQueue(names, lambda name: make_action(name, selection))
 
 
