@@ -69,8 +69,11 @@ class StoreWait:
         return max(0.0, now - self._began_at)
 
 
-def log_given_up(outcomes: Sequence[Settlement]) -> None:
-    """Log what becomes of the tasks whose outcomes a stopping node has not committed."""
+def log_given_up(outcomes: Sequence[Settlement], parting_count: int) -> None:
+    """Log what becomes of the tasks whose outcomes a stopping node has not committed.
+
+    `parting_count` is the result of `Committer.write_parting`.
+    """
     lost_count = sum(outcome.receipt is None for outcome in outcomes)
     repeated_count = len(outcomes) - lost_count
 
@@ -80,6 +83,9 @@ def log_given_up(outcomes: Sequence[Settlement]) -> None:
     if lost_count:
         text += (
             f" {lost_count} of them will not run again, because they are already acknowledged (acks_late=False, or a "
-            "result for rpc://). Their unstored results and unsent next steps are lost."
+            "result for rpc://). Their unstored results and unsent next steps are lost"
         )
+        if parting_count:
+            text += f", except that {parting_count} results were sent unconfirmed, and may arrive when the alarm ends"
+        text += "."
     log.error("%s", text, extra={"action": "outcomes_given_up", "count": len(outcomes), "lost": lost_count})

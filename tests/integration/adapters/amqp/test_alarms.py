@@ -346,6 +346,40 @@ def test_a_worker_that_is_stopped_during_an_alarm_ends_in_time_and_loses_nothing
     await_runs(site, LATER)
 
 
+@pytest.mark.parametrize("site", ["rpc classic"], indirect=True)
+def test_the_results_of_a_worker_that_has_stopped_during_an_alarm_arrive_afterwards(
+    site: Site, rabbit_of_stages: RabbitServer
+) -> None:
+    site.start_worker("-c", "1", environment={"GRACE_S": "1"})
+    site.send("gate", "gate")
+    await_runs(site, ["gate"])
+    chained = (site.app.signature("alarm_jobs.plain", ("first",)) | site.app.signature("alarm_jobs.plain")).delay()
+    names = [f"plain-{number}" for number in range(200)]
+    results = [site.send("plain", name) for name in names]
+
+    with rabbit_of_stages.short_of_memory():
+        site.release("gate")
+        await_runs(site, names)
+        assert site.worker.stop() == 0
+
+    assert [result.get(timeout=WAIT_S) for result in results] == names
+    assert "except that 201 results were sent unconfirmed" in site.worker.output()
+    assert chained.parent.state == "PENDING"  # it will run again
+
+
+def test_results_beyond_what_a_socket_takes_neither_block_the_stop_nor_displace_small_ones(
+    vhost: Vhost, rabbit_of_stages: RabbitServer, committer: Committer
+) -> None:
+    large = Record("large", "SUCCESS", b'"%b"' % (b"x" * (12 << 20)), reply_to="replies")
+    small = [Record(str(number), "SUCCESS", b"{}", reply_to="replies") for number in range(3)]
+
+    with rabbit_of_stages.short_of_memory():
+        assert committer.write_parting([Settlement(None, Ack(), (record,)) for record in (large, *small)]) == 3
+
+    replies: list[object] = []
+    eventually(lambda: replies.extend(vhost.take("replies")) or len(replies) == 3, WAIT_S)
+
+
 UNLIMITED_GRACE = {"GRACE_S": "none", "STORE_WAIT_S": "1"}
 
 

@@ -97,6 +97,17 @@ class Backend(StoreAdapter):
         if stored is None or stored.state not in READY_STATES:
             self.write([record])
 
+    def write_parting(self, records: Sequence[Record]) -> int:
+        """Try once more to pass on records that a resource alarm holds up, because this process is about to exit.
+
+        It waits neither for the end of the alarm nor for a confirmation. A store without alarms does nothing.
+
+        Returns:
+            How many of the records may arrive when the alarm ends.
+        """
+        del records
+        return 0
+
     def cleanup(self) -> None:
         """Delete expired records, unless the store does that itself. The task ``celery.backend_cleanup`` calls this."""
 

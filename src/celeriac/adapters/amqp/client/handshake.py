@@ -30,7 +30,6 @@ _CAPABILITIES: Mapping[str, bool] = {
     "consumer_cancel_notify": True,
     "exchange_exchange_bindings": True,
     "basic.nack": True,
-    "connection.blocked": True,
     "authentication_failure_close": True,
     "consumer_priorities": True,
 }
@@ -60,6 +59,8 @@ class ClientIdentity(NamedTuple):
 
     name: str
     heartbeat_s: float
+    hears_alarms: bool = True
+    """Whether the server is to tell the connection when an alarm blocks it, and when that ends."""
 
 
 def perform_handshake(
@@ -71,13 +72,13 @@ def perform_handshake(
     deadline: float,
 ) -> HandshakeResult:
     """Log in and open the virtual host. Raises StoreUnavailable, StoreMisconfigured."""
-    io = _HandshakeIO(sock, parser, deadline)
+    io = HandshakeIO(sock, parser, deadline)
     start = io.exchange(methods.PROTOCOL_HEADER, spec.Connection.Start)
 
     mechanism = _choose_mechanism(address, replies.as_text(start.mechanisms).split(), sock.peer)
     answer = _answer(mechanism, endpoint)
     tune = io.exchange(
-        methods.connection_start_ok(_client_properties(identity.name), mechanism, answer), spec.Connection.Tune
+        methods.connection_start_ok(_client_properties(identity), mechanism, answer), spec.Connection.Tune
     )
     if 0 < tune.frame_max < FRAME_MIN_BYTES:
         raise StoreMisconfigured(
@@ -102,7 +103,7 @@ def perform_handshake(
     return HandshakeResult(properties, frame_max, channels_max, heartbeat_s, io.rest, endpoint)
 
 
-class _HandshakeIO:
+class HandshakeIO:
     """Synchronous request and reply on a socket that has no other traffic yet."""
 
     def __init__(self, sock: AmqpSocket, parser: FrameParser, deadline: float) -> None:
@@ -113,6 +114,7 @@ class _HandshakeIO:
         """The events that have been received and not consumed yet."""
 
     def exchange(self, data: bytes, expects: type[_R]) -> _R:
+        """Write a request and return its reply. Raises StoreUnavailable, StoreMisconfigured."""
         try:
             self._sock.write(data, self._left())
             return self._answer(expects)
@@ -192,12 +194,12 @@ def _answer(mechanism: str, endpoint: Endpoint) -> bytes:
     return b""
 
 
-def _client_properties(name: str) -> Mapping[str, Any]:
+def _client_properties(identity: ClientIdentity) -> Mapping[str, Any]:
     return {
         "product": "Celeriac",
         "platform": f"Python {platform.python_version()}",
-        "capabilities": dict(_CAPABILITIES),
-        "connection_name": name,
+        "capabilities": {**_CAPABILITIES, "connection.blocked": identity.hears_alarms},
+        "connection_name": identity.name,
     }
 
 

@@ -27,13 +27,14 @@ from celeriac._core.model.stores.tls import find_tls_options
 from celeriac._core.model.stores.urls import mask_url, parse_url
 from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.adapters.amqp.client import publisher
+from celeriac.adapters.amqp.client.parting import leave_messages
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import SCHEMES, AmqpAddress
 from celeriac.adapters.amqp.codec import spec
 from celeriac.adapters.amqp.rpc.listener import RpcResultListener
 from celeriac.adapters.amqp.rpc.replies import encode_reply
-from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.listener import MailboxWatch, ResultMailbox
 from celeriac.adapters.base.options import parse_flag
 from celeriac.adapters.base.tls import parse_tls_options
@@ -313,6 +314,19 @@ class RpcBackend(Backend):
 
         if items:
             self._store.publish(items, addressed, confirms=confirms)
+
+    def write_parting(self, records: Sequence[Record]) -> int:
+        """Leave the replies for `records` in a socket, which the server reads after its alarm. Return how many fit."""
+        layout = self._store.layout
+        items: list[Outgoing] = []
+        for record in records:
+            reply_to = record.reply_to
+            if reply_to and len(reply_to.encode("utf-8", "replace")) <= NAME_BYTES_MAX:
+                with suppress(StoreRejected):  # one record that cannot be sent must not cost the others
+                    properties, body = encode_reply(record, layout.is_persistent, layout.formats)
+                    items.append(Outgoing("", reply_to, properties, body, mandatory=False))
+
+        return leave_messages(layout.address, items) if items else 0
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the record that this process has received for each of `ids`, or None."""
