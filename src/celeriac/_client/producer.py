@@ -328,6 +328,7 @@ class MessageProducer:
         transactions: Returns the transactions that this broker joins by itself, if there are such.
         make_other: Returns a new producer for an address, or None if this one serves it, as in a sandbox.
         before_open: Called before the broker is opened. What it raises reaches the sender.
+        make_left: For `ImplicitTransactions.await_committed_changes`. Only a producer with `transactions` needs it.
     """
 
     def __init__(
@@ -336,8 +337,10 @@ class MessageProducer:
         transactions: Callable[[], ImplicitTransactions | None] = lambda: None,
         make_other: Callable[[BrokerAddress], MessageProducer | None] = lambda _: None,
         before_open: Callable[[], None] = lambda: None,
+        make_left: Callable[[Sequence[bytes]], None] = lambda _: None,
     ) -> None:
         self._before_open = before_open
+        self._make_left = make_left
         self._make_other = make_other
         self._make_broker = make_broker
         self.transactions = transactions
@@ -579,7 +582,7 @@ class MessageProducer:
         """See `ImplicitTransactions.await_committed_changes`. It does nothing if the broker has no such transactions."""
         transactions = self.transactions()
         if transactions is not None:
-            transactions.await_committed_changes(lambda: self.broker().transactions)
+            transactions.await_committed_changes(lambda: self.broker().transactions, self._make_left)
 
     def at_once(self) -> AbstractContextManager[None]:
         """Return a block whose sends and changes do not follow the caller's implicit transaction."""

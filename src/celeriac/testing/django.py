@@ -95,7 +95,9 @@ class SandboxTransactions:
         del open_part
         return _SandboxChanges(self._open.stack) if self._open.stack else None
 
-    def await_committed_changes(self, open_part: Callable[[], Transactions | None]) -> None:
+    def await_committed_changes(
+        self, open_part: Callable[[], Transactions | None], make_left: Callable[[Sequence[bytes]], None]
+    ) -> None:
         """Do nothing, because no task runs between a commit and its changes."""
 
     def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:

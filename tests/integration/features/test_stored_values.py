@@ -47,7 +47,7 @@ DECIDE_A_VALUE = {family for families in ROUNDS for family in families}
 VERDICTS = {
     "sealed, and forged here": DECIDE_A_VALUE | {*SEALED_FAMILIES, "atomic:"},
     "sealed by the code of beat: and chord_part": {"beat-shared:", "chord:"},
-    "sealed, and forged in the tests of its feature": {"django-task:"},
+    "sealed, and forged in the tests of its feature": {"django-task:", "pending-change:"},
     "messages, or data whose digest is in a message or a result": {"amqp:", "broker:", "celeriac-blob-"},
     "encrypted, and valid under any key of the family": {"digest-secret:"},
     "can drop, delay or repeat a call": {

@@ -99,10 +99,12 @@ class DjangoImplicitTransactions:
             return None
         return DjangoPendingChanges(connection, open_part)
 
-    def await_committed_changes(self, open_part: Callable[[], Transactions | None]) -> None:
+    def await_committed_changes(
+        self, open_part: Callable[[], Transactions | None], make_left: Callable[[Sequence[bytes]], None]
+    ) -> None:
         """Wait until no process is between a commit on this database and its changes."""
         if not is_testing():  # a test may not be allowed to use the database, and makes its changes on its own thread
-            await_committed_changes(connections[self.alias], open_part)
+            await_committed_changes(connections[self.alias], open_part, make_left)
 
     def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:
         """Run `call` where the ORM runs awaited queries."""

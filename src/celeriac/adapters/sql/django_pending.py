@@ -15,9 +15,13 @@ until they are made, so whoever is about to rely on them first waits for the cou
 (`await_committed_changes`).
 
 Making the changes may take any length of time, so the age of a counter does not show whether its process has died.
-Instead, a thread of that process *renews* the counter twice a second, by moving its expiry. Whoever waits for a counter
-that has not been renewed for five seconds *abandons* it, after which nobody waits for it. Whoever is still waiting for
+Instead, a thread of that process *renews* the counter twice a second, by moving its expiry. Whoever is still waiting for
 a living process after `_AWAIT_S_MAX` raises an error.
+
+Whoever waits for a counter that has not been renewed for five seconds takes the place of its process. The transaction
+has written a row with each change's `PendingChange.record`. The waiter renews the counter, so that all others keep
+waiting, and makes the changes from those rows. A later change of a schedule therefore comes after them. Then the waiter
+deletes the rows and *abandons* the counter, after which nobody waits for it. Workers look for such counters too.
 
 A read-only transaction has no data with which a change could be committed, so its changes are made at once.
 """
@@ -29,7 +33,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial
 from typing import Any
 
@@ -46,6 +50,7 @@ from celeriac._core.runtime.django_tests import is_testing
 from celeriac._core.runtime.pending_changes import apply_changes
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.sql import django_test_case, schema
+from celeriac.adapters.sql.by_key import delete_rows
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, is_read_only
@@ -56,6 +61,7 @@ _COUNTER_S = 30 * 86400.0
 _COUNTER_PREFIX = b"pending-changes:"
 _COUNTERS_END = b"pending-changes;"
 """Sorts just after all keys with the prefix, because the semicolon follows the colon in ASCII."""
+_RECORD_PREFIX = b"pending-change:"
 _RENEW_EACH_S = 0.5
 _RENEW_TIMEOUT = Timeout(2.0)
 """After a renewal on a connection that no longer answers, there is time for another before `_SILENT_S_MAX` has passed."""
@@ -71,8 +77,11 @@ _POLL_COUNTED_S_MAX = 0.5
 """A poll that takes longer shows a stall of the database, and not the distance to it."""
 
 log = logging.getLogger("celeriac.client")
-_applying: ContextVar[_TransactionRecord | None] = ContextVar("celeriac_applying_changes", default=None)
-"""The transaction whose changes the caller is making."""
+_applying: ContextVar[set[bytes] | None] = ContextVar("celeriac_applying_changes", default=None)
+"""If the caller is making the changes of a transaction, the earlier counters for which it has yet to wait."""
+
+MakeLeft = Callable[[Sequence[bytes]], None]
+"""See `ImplicitTransactions.await_committed_changes`."""
 
 
 class _TransactionRecord:
@@ -99,18 +108,25 @@ class _TransactionRecord:
         self._db = transactions.database
         self._table = transactions.name_of(schema.kv)
         count = len(self.surviving())
-        if _write_unless_read_only(self._connection, partial(self._write_counter, count + 1)):
+        if _write_unless_read_only(self._connection, partial(self._write, change, count + 1)):
             self._changes.append(change)
         else:
             change.apply()
 
-    def _write_counter(self, count: int) -> None:
+    def _write(self, change: PendingChange, count: int) -> None:
+        """Write the record of the last of `count` changes, and the counter."""
+        if change.record is not None:
+            self._insert(_record_name(self._key, count), change.record)
+
         # Not an upsert: on MySQL, a statement that finds no row may lock the gap in which workers insert theirs.
         if count > 1:
             self._execute("UPDATE {} SET data = %s WHERE name = %s", b"%d" % count, self._key)
         else:
-            expires_at = time.time() + _COUNTER_S
-            self._execute("INSERT INTO {} (name, data, expires_at) VALUES (%s, %s, %s)", self._key, b"1", expires_at)
+            self._insert(self._key, b"1")
+
+    def _insert(self, name: bytes, data: bytes) -> None:
+        expires_at = time.time() + _COUNTER_S
+        self._execute("INSERT INTO {} (name, data, expires_at) VALUES (%s, %s, %s)", name, data, expires_at)
 
     def surviving(self) -> Sequence[PendingChange]:
         """Forget the changes that were rolled back, and return the others."""
@@ -134,21 +150,39 @@ class _TransactionRecord:
             return
 
         assert self._db is not None
-        token = _applying.set(self)
+        token = _applying.set(self.earlier_counters)
         try:
             with _renewing(self._db, self._key):
-                apply_changes(self.surviving())
+                apply_changes(self._unmade())
         finally:
             _applying.reset(token)
 
         if self._changes:  # otherwise a rollback has removed the counter
-            with suppress(DjangoError):  # the next process that waits for the counter abandons it
+            with suppress(DjangoError, *STORE_ERRORS):  # the next waiter deals with a counter, and records expire
                 self._execute("DELETE FROM {} WHERE name = %s", self._key)
+                self._db.write(delete_rows, schema.kv.c.name, self._record_names())
+
+    def _unmade(self) -> Sequence[PendingChange]:
+        """Return the surviving changes, except those that a waiter has made because it took this process for dead."""
+        changes = self.surviving()
+        record_names = self._record_names()
+        if record_names and self._execute("SELECT 1 FROM {} WHERE name = %s", record_names[0]) is None:
+            return [change for change in changes if change.record is None]
+        return changes
+
+    def _record_names(self) -> list[bytes]:
+        numbered = enumerate(self._changes, 1)
+        return [_record_name(self._key, number) for number, change in numbered if change.record is not None]
 
     def _execute(self, statement: str, *parameters: object) -> Any:
         with self._connection.cursor() as cursor:
             cursor.execute(statement.format(self._table), parameters)
             return cursor.fetchone() if cursor.description else None
+
+
+def _record_name(counter: bytes, number: int) -> bytes:
+    """Return the name of the row with the record of a change, as in ``pending-change:0194c7a2-...:000000003``."""
+    return b"%b%b:%09d" % (_RECORD_PREFIX, counter.removeprefix(_COUNTER_PREFIX), number)
 
 
 def _write_unless_read_only(connection: Any, write: Callable[[], None]) -> bool:
@@ -246,8 +280,8 @@ def _open(open_part: Callable[[], Transactions | None]) -> SqlTransactions:
     return transactions
 
 
-def await_committed_changes(connection: Any, open_part: Callable[[], Transactions | None]) -> None:
-    """Wait until the transactions that have committed have made their changes, or their processes have died.
+def await_committed_changes(connection: Any, open_part: Callable[[], Transactions | None], make_left: MakeLeft) -> None:
+    """Wait until the transactions that have committed have made their changes, and make those of dead processes.
 
     `connection` is the caller's own connection of Django, and `open_part` is as for `DjangoPendingChanges`.
 
@@ -255,7 +289,7 @@ def await_committed_changes(connection: Any, open_part: Callable[[], Transaction
         BackendUnavailable: The changes are still being made, or the database cannot tell whether they are.
     """
     try:
-        _await_earlier_commits(connection, _open(open_part).database)
+        _await_earlier_commits(connection, _open(open_part).database, make_left)
     except OperationalError as exc:
         # Not an error of the broker, by which `notify` would say that it has stored its event.
         raise BackendUnavailable(f"nothing was done, so as not to overtake a committed transaction: {exc}") from exc
@@ -263,7 +297,7 @@ def await_committed_changes(connection: Any, open_part: Callable[[], Transaction
         pass  # as before the first migration: there are no counters, and the caller may need only another store
 
 
-def _await_earlier_commits(connection: Any, db: Database) -> None:
+def _await_earlier_commits(connection: Any, db: Database, make_left: MakeLeft) -> None:
     """Wait for the counters that are visible now. Later ones do not count, or a busy site would keep the caller waiting.
 
     Two kinds of caller cannot simply do that:
@@ -273,17 +307,17 @@ def _await_earlier_commits(connection: Any, db: Database) -> None:
     - SQLite has only one writer at a time, so the other changes may have to wait for the caller's transaction. That
       transaction therefore only notes the counters, and waits for them before it makes its own changes.
     """
-    applying = _applying.get()
-    if applying is not None:
-        _await_counters(db, applying.earlier_counters)
-        applying.earlier_counters.clear()
+    earlier_counters = _applying.get()
+    if earlier_counters is not None:
+        _await_counters(db, earlier_counters, make_left)
+        earlier_counters.clear()
     elif connection.vendor != SQLITE or not connection.in_atomic_block:
-        _await_counters(db, db.read(_visible_counters))
+        _await_counters(db, db.read(_visible_counters), make_left)
     elif will_commit(connection):
         _record_of(connection).earlier_counters.update(db.read(_visible_counters))
 
 
-def _await_counters(db: Database, names: Collection[bytes]) -> None:
+def _await_counters(db: Database, names: Collection[bytes], make_left: MakeLeft) -> None:
     """Wait until each of these counters is deleted or abandoned. Raises BackendUnavailable after `_AWAIT_S_MAX`.
 
     While the database does not answer, a living process cannot renew its counter. So a poll counts as its silence for
@@ -318,11 +352,46 @@ def _await_counters(db: Database, names: Collection[bytes]) -> None:
             else:
                 silent_s[name] = 0.0
 
-        # The next poll does not find the counters that are abandoned here.
-        if dead_names := sorted(name for name in silent_s if silent_s[name] >= _SILENT_S_MAX):
-            text = "%d committed transactions have not made their revocations or changes of schedules; their processes may have died"
-            log.warning(text, len(dead_names), extra={"action": "change_after_commit_missing"})
-            db.write(_set_lifetime, dead_names, _ABANDONED_S)
+        # Of several waiters, only one can renew a counter from the expiry that all have seen. The others go on waiting.
+        for name in sorted(name for name in silent_s if silent_s[name] >= _SILENT_S_MAX):
+            if db.write(_renew_from, name, expiries[name]):
+                # In an empty context, the changes are no part of the caller's task, batch or transaction.
+                Context().run(_make_left_changes, db, name, make_left)
+                del silent_s[name]
+
+
+def _make_left_changes(db: Database, counter: bytes, make_left: MakeLeft) -> None:
+    """Make the changes of a dead process, and abandon its counter. If the caller dies too, the next waiter does it."""
+    _applying.set(set())
+    with _renewing(db, counter):
+        records = db.read(_records_of, counter)
+        text = "A process may have died just after its commit; making the %d revocations and changes of schedules that it has recorded"
+        log.warning(text, len(records), extra={"action": "change_after_commit_missing"})
+        make_left(list(records.values()))
+
+    db.write(_abandon, counter, list(records))
+
+
+def _records_of(conn: sa.Connection, counter: bytes) -> dict[bytes, bytes]:
+    """Return the records of a transaction by the names of their rows, in order."""
+    kv = schema.kv.c
+    is_of_counter = kv.name.between(_record_name(counter, 0), _record_name(counter, 10**9 - 1))
+    query = sa.select(kv.name, kv.data).where(is_of_counter).order_by(kv.name)
+    return {bytes(row.name): bytes(row.data) for row in conn.execute(query)}
+
+
+def _renew_from(conn: sa.Connection, name: bytes, seen_expiry: float) -> bool:
+    """Renew a counter unless somebody else has since it was seen, and return whether it was renewed here."""
+    kv = schema.kv.c
+    is_as_seen = kv.expires_at + 0 == seen_expiry  # the sum keeps the server from using that index
+    renewal = sa.update(schema.kv).where(kv.name == name, is_as_seen).values(expires_at=time.time() + _COUNTER_S)
+    return conn.execute(renewal).rowcount == 1
+
+
+def _abandon(conn: sa.Connection, counter: bytes, record_names: Sequence[bytes]) -> None:
+    # The counter stays for a while. A process that was only frozen needs it for the changes that have no record.
+    _set_lifetime(conn, [counter], _ABANDONED_S)
+    delete_rows(conn, schema.kv.c.name, record_names)
 
 
 def _visible_counters(conn: sa.Connection) -> dict[bytes, float]:

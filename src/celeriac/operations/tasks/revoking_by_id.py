@@ -10,6 +10,7 @@ from functools import partial
 
 from msgspec import Struct
 
+from celeriac._client.change_records import RecordedRevocation, encode_change
 from celeriac._client.control import make_control_channel
 from celeriac._client.producer import MessageProducer
 from celeriac._client.protocols import AppLike
@@ -29,6 +30,7 @@ from celeriac._core.model.errors import (
 )
 from celeriac._core.model.ids import is_cut_off, is_derived
 from celeriac._core.model.ports import Broker, PendingChange
+from celeriac._core.runtime.batches import batched
 from celeriac._features.durable.journals.index import add_due_cancellations, revoke_descendants
 from celeriac._features.durable.journals.messages import is_continuation
 from celeriac._features.durable.journals.store import RevokedJournals, revoke_durable_tasks, wake
@@ -51,6 +53,8 @@ log = logging.getLogger("celeriac.operations")
 
 _IDS_PER_REQUEST = 5000
 """The most ids in one control request. Broadcast messages are limited in size, and an id may be about 200 long."""
+_IDS_PER_RECORD = 5000
+"""The most ids in the record of one pending change. MySQL limits the size of a row."""
 _UNSENT_KEEP_S = 30 * 86400.0
 """How long a revocation waits for a step of a workflow that is not sent yet. An unfinished chord is kept as long."""
 _NO_KEY = "it has failed and owes undos, but this process has no key for its journal; use a process that has one"
@@ -104,9 +108,15 @@ class Revocation(Struct, frozen=True):
             self.revoke(ids)
         else:
             pending.cancel_sent(ids)
-            description = f"the revocation of {', '.join(ids):.1000}"
-            revoke = partial(self.revoke, ids)
-            pending.add(PendingChange(description, revoke, revoked_ids=frozenset(ids), revoker=self))
+            for batch in batched(ids, _IDS_PER_RECORD):
+                recorded = RecordedRevocation(batch, self.terminate, self.signal)
+                pending.add(self.as_change(batch, encode_change(self.connections.app, recorded)))
+
+    def as_change(self, ids: Sequence[str], record: bytes | None = None) -> PendingChange:
+        """Return the revocation of some ids as a change that is yet to be made."""
+        description = f"the revocation of {', '.join(ids):.1000}"
+        revoke = partial(self.revoke, ids)
+        return PendingChange(description, revoke, revoked_ids=frozenset(ids), revoker=self, record=record)
 
     def revoke(self, ids: Sequence[str]) -> None:
         """Make one revocation now."""

@@ -20,6 +20,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import django
+import msgspec
 import pytest
 import sqlalchemy as sa
 from asgiref.sync import async_to_sync
@@ -28,6 +29,7 @@ from django.test import RequestFactory, TestCase
 from django_jobs import WAIT_S, album, app, approval, join, query, report_progress, throttled, wait_until
 
 from celeriac import Celeriac, group
+from celeriac._client.change_records import RecordedRevocation
 from celeriac._core.model.ids import new_id
 from celeriac._features.durable.journals.store import find_stored
 from celeriac.adapters.sql import django_pending
@@ -535,17 +537,17 @@ def check_where_no_commit_can_be_followed():
     assert is_revoked(result)
 
 
-def check_a_sender_that_dies_after_its_commit_loses_its_revocation_but_not_its_approval():
+def check_a_sender_that_dies_after_its_commit_loses_neither_its_revocation_nor_its_approval():
     task_id = new_id()
-    unrevoked = waiting_task()
+    revoked = waiting_task()
     app.operations.queues.pause("celery")  # so no worker delivers the event
     sender = subprocess.run(
-        [sys.executable, __file__, "commit_and_die", task_id, unrevoked.id], timeout=WAIT_S, check=False
+        [sys.executable, __file__, "commit_and_die", task_id, revoked.id], timeout=WAIT_S, check=False
     )
     assert sender.returncode == -signal.SIGKILL
     result = approval.apply_async([datetime.now(timezone.utc)], task_id=task_id, queue="orders")
     assert result.get(WAIT_S) == "approved"
-    assert not is_revoked(unrevoked)
+    assert is_revoked(revoked)
 
     # The task has waited for the sender before it took the event, so nobody waits again.
     with client_log() as log:
@@ -577,8 +579,8 @@ def in_production():
     check_a_retry_acts_at_once()
     check_the_console_acts_at_once_and_reports()
     check_where_no_commit_can_be_followed()
-    assert not [name for name in query("SELECT name FROM celeriac_kv") if bytes(name).startswith(b"pending-changes:")]
-    check_a_sender_that_dies_after_its_commit_loses_its_revocation_but_not_its_approval()
+    assert not [name for name in query("SELECT name FROM celeriac_kv") if bytes(name).startswith(b"pending-change")]
+    check_a_sender_that_dies_after_its_commit_loses_neither_its_revocation_nor_its_approval()
 
 
 # ---------------------------------------------------------------- many changes, and slow ones
@@ -844,14 +846,126 @@ def with_many_changes():
 
 def with_slow_changes():
     check_nobody_overtakes_a_process_that_is_stuck_in_one_change()
-    check_a_process_that_is_killed_amid_its_changes_is_waited_for_once()
 
 
 def with_timing():
     check_a_wait_at_its_deadline_takes_no_event_ahead_of_a_revocation()
     check_a_process_is_not_taken_for_dead_while_sqlite_has_another_writer()
+
+
+def with_timing_of_a_dead_process():
     waited_s = check_a_process_that_is_killed_amid_its_changes_is_waited_for_once()
     assert 5 <= waited_s < 7, waited_s
+
+
+# ---------------------------------------------------------------- processes that die after their commit
+
+
+def die_after_commit(*subjects):
+    """Make one of each of `CHANGES` for the first half of the subjects, and roll back one for the second half."""
+
+    def change_each(names):
+        for (make, change, _), name in zip(CHANGES.values(), names, strict=True):
+            change(app.AsyncResult(name) if make is waiting_task else name)
+
+    with pause_after_commit(lambda: os.kill(os.getpid(), signal.SIGKILL)):
+        with rolled_back():
+            change_each(subjects[len(CHANGES) :])
+        change_each(subjects[: len(CHANGES)])
+
+
+def run_dying(scenario, *arguments):
+    sender = subprocess.run([sys.executable, __file__, scenario, *arguments], timeout=WAIT_S, check=False)
+    assert sender.returncode == -signal.SIGKILL
+
+
+def check_one_waiter_makes_each_committed_change_of_a_dead_process_before_its_own():
+    committed, undone = ([make() for make, _, _ in CHANGES.values()] for _ in range(2))
+    run_dying("die_after_commit", *(getattr(subject, "id", subject) for subject in (*committed, *undone)))
+    paused = committed[list(CHANGES).index("pause")]
+
+    # The row that `resume` writes equals the one that the dead process has found.
+    resume = transaction.atomic(lambda: schedules.resume(paused))
+    with client_log() as log, ThreadPoolExecutor(3) as requests:
+        for request in [requests.submit(elsewhere, call) for call in (schedules.list, schedules.list, resume)]:
+            request.result(WAIT_S)
+
+    def made(subjects):
+        return {name for (name, (*_, is_made)), each in zip(CHANGES.items(), subjects, strict=True) if is_made(each)}
+
+    assert (made(committed), made(undone)) == (CHANGES.keys() - {"pause"}, set())
+    assert [record.action for record in log] == ["change_after_commit_missing"]
+    assert not [name for name in query("SELECT name FROM celeriac_kv") if bytes(name).startswith(b"pending-change:")]
+
+
+def check_the_change_of_a_frozen_process_overwrites_no_later_one():
+    raced, name = new_entry(), new_entry()
+
+    def others_go_first():
+        with ThreadPoolExecutor(1) as request:
+            return request.submit(elsewhere, partial(schedules.edit, name, args=["later"])).result(WAIT_S)
+
+    with client_log() as log, pause_after_commit(others_go_first):
+        schedules.edit(name, args=["earlier"])
+        schedules.edit(raced, args=["earlier"])
+        if connection.vendor != "sqlite":  # where the other writer would wait for this transaction
+            with app._celeriac.producer.at_once():
+                schedules.edit(raced, args=["later"])
+
+    assert list(stored_entry(name).args) == ["later"]
+    if connection.vendor != "sqlite":
+        assert list(stored_entry(raced).args) == ["later"]
+        assert [record.action for record in log] == ["change_after_commit_missing", "change_after_commit_failed"]
+
+
+def with_dead_processes():
+    """No worker may run, because it could make the changes first."""
+    check_one_waiter_makes_each_committed_change_of_a_dead_process_before_its_own()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(django_pending, "_SILENT_S_MAX", 0.2)
+        check_the_change_of_a_frozen_process_overwrites_no_later_one()
+        check_a_process_that_is_killed_amid_its_changes_is_waited_for_once()
+
+
+def leave_the_revocation_of_a_due_task():
+    result = join.delay("ab")
+    Path("revoked-id").write_text(result.id)
+    run_dying("revoke_and_die", result.id)
+
+
+def with_a_worker_after_a_dead_process():
+    assert final_state(app.AsyncResult(Path("revoked-id").read_text())) == "REVOKED"
+
+    result = waiting_task()
+    run_dying("revoke_and_die", result.id)
+    wait_until(lambda: is_revoked(result))
+
+
+def revoke_and_die(task_id):
+    with pause_after_commit(lambda: os.kill(os.getpid(), signal.SIGKILL)):
+        app.revoke(task_id)
+
+
+def check_only_a_signed_record_is_carried_out():
+    genuine, forged = waiting_task(), waiting_task()
+
+    def forge_and_wait():
+        record = msgspec.msgpack.encode(RecordedRevocation([forged.id], terminate=False, signal=None))
+        names = [bytes(name) for name in query("SELECT name FROM celeriac_kv")]
+        last_name = max(name for name in names if name.startswith(b"pending-change:"))
+        with connection.cursor() as cursor:
+            cursor.execute("UPDATE celeriac_kv SET data = %s WHERE name = %s", [record, last_name])
+        schedules.list()
+        return True
+
+    with pytest.MonkeyPatch.context() as patch, client_log() as log, ThreadPoolExecutor(1) as other:
+        patch.setattr(django_pending, "_SILENT_S_MAX", 0.2)
+        with pause_after_commit(lambda: other.submit(elsewhere, forge_and_wait).result(WAIT_S)):
+            genuine.revoke()
+            app.revoke(new_id())
+
+    assert (is_revoked(genuine), is_revoked(forged)) == (True, False)
+    assert [record.action for record in log] == ["change_after_commit_missing", "change_after_commit_failed"]
 
 
 def with_signing(settings):
@@ -860,6 +974,7 @@ def with_signing(settings):
     check_a_block_sees_its_own_schedules()
     rows = app.schedules._store.entries.read()
     assert any(row.fields.startswith(b"\xc1signed") for row in rows.values())
+    check_only_a_signed_record_is_carried_out()
 
 
 if __name__ == "__main__":

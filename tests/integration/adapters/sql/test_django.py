@@ -111,13 +111,27 @@ def test_the_revocations_of_a_transaction_are_made_together_and_an_impatient_cal
 
 
 @pytest.mark.proof_variants("sqlite")
-def test_others_wait_for_the_changes_of_a_slow_process_and_once_for_a_dead_one(tmp_path, environment):
+def test_others_wait_for_the_changes_of_a_slow_process(tmp_path, environment):
     check_changes(tmp_path, environment, "with_slow_changes", "-c", "2")
+
+
+@pytest.mark.proof_variants("sqlite")
+def test_whoever_waits_for_a_process_that_has_died_after_its_commit_makes_its_changes(tmp_path, environment):
+    run(tmp_path, environment, "migrate")
+    python(tmp_path, environment, "django_change_tests.py", "with_dead_processes")
+
+
+@pytest.mark.one_store
+def test_a_worker_makes_the_changes_of_a_dead_process_before_its_first_task_and_later(tmp_path, environment):
+    run(tmp_path, environment, "migrate")
+    python(tmp_path, environment, "django_change_tests.py", "leave_the_revocation_of_a_due_task")
+    check_changes(tmp_path, environment, "with_a_worker_after_a_dead_process", "-c", "1")
 
 
 @pytest.mark.proof
 def test_a_deadline_or_a_lock_lets_nobody_overtake_and_a_dead_process_costs_five_seconds(tmp_path, environment):
     check_changes(tmp_path, environment, "with_timing", "-c", "2")
+    python(tmp_path, environment, "django_change_tests.py", "with_timing_of_a_dead_process")
 
 
 @pytest.mark.parametrize("environment", ["postgres"], indirect=True)

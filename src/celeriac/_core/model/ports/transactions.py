@@ -87,6 +87,8 @@ class PendingChange(NamedTuple):
     """The ids that it revokes."""
     revoker: Revoker | None = None
     """For a revocation of those ids, what can make it together with others, in place of `apply`."""
+    record: bytes | None = None
+    """Is committed with the transaction, so that another process can make the change if this one dies before it has."""
 
 
 class PendingChanges(Protocol):
@@ -138,11 +140,17 @@ class ImplicitTransactions(Protocol):
         """
         ...
 
-    def await_committed_changes(self, open_part: Callable[[], Transactions | None]) -> None:
-        """Wait until the transactions that have committed have made their changes, or their processes have died.
+    def await_committed_changes(
+        self, open_part: Callable[[], Transactions | None], make_left: Callable[[Sequence[bytes]], None]
+    ) -> None:
+        """Wait until the transactions that have committed have made their changes, and make those of dead processes.
 
         Whoever has seen a commit, for example by getting its row lock or its message, then also sees those changes.
-        It never waits for an open transaction. `open_part` is as for `pending_changes`.
+        It never waits for an open transaction.
+
+        Args:
+            open_part: As for `pending_changes`.
+            make_left: Makes the changes of one dead process, given each `PendingChange.record` in order.
 
         Raises:
             BackendUnavailable: The wait has reached its limit, or has failed. The caller must not go on.
