@@ -186,6 +186,12 @@ _DECLARED = (
         (Argument("task_id", "text", "Id of the call. Without it, all work is listed."),),
         is_visible=False,
     ),
+    Command(
+        "spared",
+        "inspect",
+        "Say of each running or reserved task why a filter must not stop it, such as an undo.",
+        is_visible=False,
+    ),
     Command("shutdown", "control", "Shut down workers after their running tasks finish.", lifetime="momentary"),
     Command(
         "revoke",

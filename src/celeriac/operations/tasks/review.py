@@ -27,6 +27,10 @@ from celeriac.operations.undos import begun_tasks
 
 HAS_ENDED = "it has already succeeded or been cancelled, so this changes nothing"
 _UNLESS_RUNNING = "unless it is running already, {}"
+_NOT_ANSWERED = (
+    "it no longer runs, or its worker has not said whether it is an undo; if it is meant, select it by its id"
+)
+_ANSWER_TIMEOUT_S = 2.0
 
 
 def review_calls(
@@ -50,6 +54,8 @@ def review_calls(
     dependents.read_ahead(messages.values())
     ended_ids = set() if terminate else _ended_ids(connections, ids, messages)
     running_ids = set() if terminate else _claimed_ids(connections, messages)
+    unseen_ids = [task_id for task_id in ids if task_id not in messages]
+    spared_by_workers = {} if words is None else _spared_by_workers(connections, unseen_ids)
     rows: list[PlanRow] = []
     left_out_rows: list[PlanRow] = []
     warnings = Counter[str]()
@@ -59,8 +65,8 @@ def review_calls(
         row = PlanRow(task_id) if message is None else row_of_message(connections, message)
 
         reason = HAS_ENDED if task_id in ended_ids else ""
-        if not reason and message is not None and words is not None:
-            reason = dependents.why_spared(message)
+        if not reason and words is not None:
+            reason = spared_by_workers.get(task_id, "") if message is None else dependents.why_spared(message)
         if reason:
             warnings[reason] += 1
             left_out_rows.append(replace(row, effect=reason))
@@ -77,6 +83,26 @@ def review_calls(
         rows.append(replace(row, effect=join_effects(effects)))
 
     return BulkReport(warnings=dict(warnings), rows=rows, left_out_rows=left_out_rows)
+
+
+def _spared_by_workers(connections: Connections, ids: Sequence[str]) -> dict[str, str]:
+    """Return why a filter must not stop some tasks, if the broker cannot show the messages that workers hold.
+
+    Each worker has those messages, and answers like ``{"id-1": "", "id-2": "it is the undo ..."}``. A task for which
+    none answers may be an undo between two attempts, so it is spared too. That is not done if some worker lacks the
+    command, as Celery's do, because a filter could then stop none of that worker's tasks.
+    """
+    if not ids or connections.broker().backlog is not None:
+        return {}
+
+    reasons: dict[str, object] = {}
+    for answer in connections.ask_workers("spared", {}, _ANSWER_TIMEOUT_S).values():
+        if isinstance(answer, dict):
+            reasons |= answer
+
+    is_command_unknown = "KeyError" in str(reasons.get("error"))
+    default = "" if is_command_unknown else _NOT_ANSWERED
+    return {task_id: str(reasons.get(task_id, default)) for task_id in ids}
 
 
 def _claimed_ids(connections: Connections, messages: Mapping[str, Message]) -> set[str]:
