@@ -8,7 +8,8 @@ from support.shop.plans import chosen_seeds
 
 pytestmark = pytest.mark.slow
 
-SEEDS = range(20)
+SEEDS = [*range(20), 1345]
+"""In the last, two copies of a continuation crash together, and the one that is discarded returns first."""
 
 
 def check(seed):

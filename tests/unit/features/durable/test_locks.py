@@ -271,30 +271,6 @@ def test_a_refused_second_call_with_its_id_leaves_the_holder_its_lock(app, sandb
     assert did[-2:] == ["write", "other"]
 
 
-def test_a_discarded_copy_of_a_continuation_leaves_the_holder_its_lock_after_both_have_crashed(
-    app, did, other, wait_in_step
-):
-    @app.task(name="deposit", durable=True, limits=[LOCK], priority="low")
-    def deposit(account):
-        wait_in_step(delay_s=5)
-        durable.step("check", lambda: app.operations.queues.pause("celery"))
-        durable.step("write", did, "write")
-
-    with CoarseSandbox(app, concurrency=2) as sandbox:
-        result = deposit.delay("a")
-        sandbox.advance(1)
-        other.delay("a")  # it is more urgent, so the continuation gets a copy
-        sandbox.crash_at("after_record", step="check")
-        sandbox.crash_at("before_body", "deposit", after=1)
-        sandbox.advance(60)
-        assert [run.state for run in sandbox.ran].count("CRASHED") == 2
-
-        app.operations.queues.moving("celery", [result.id], to="moved").run()
-        sandbox.advance(60)
-
-    assert did[-2:] == ["write", "other"]
-
-
 class TestAnUndo:
     def give_up(self, app, undo, **options):
         @app.task(durable=True, limits=[LOCK, Limit("bank", rate="100/s")], **options)
