@@ -115,7 +115,7 @@ def test_others_wait_for_the_changes_of_a_slow_process(tmp_path, environment):
     check_changes(tmp_path, environment, "with_slow_changes", "-c", "2")
 
 
-@pytest.mark.proof_variants("sqlite")
+@pytest.mark.proof_variants("sqlite|pool")
 def test_whoever_waits_for_a_process_that_has_died_after_its_commit_makes_its_changes(tmp_path, environment):
     run(tmp_path, environment, "migrate")
     python(tmp_path, environment, "django_change_tests.py", "with_dead_processes")
