@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from celeriac import Celeriac, Limit, durable
+from celeriac._features.durable.journals import holders
 from celeriac.testing import start_worker
 from support.console import look
 from support.waiting import WAIT_S, eventually
@@ -175,6 +176,25 @@ def test_the_limit_of_a_hidden_key_is_reset(shop, page):
     page.get_by_role("row").filter(has_text="hidden").get_by_role("button", name="Reset").click()
     expect(page.locator("#toasts")).to_contain_text("calls was reset")
     assert shop.operations.limits.use("calls", "s3cr3t").rate == "9/s"
+
+
+def test_the_limits_name_a_durable_task_that_blocks_its_key(shop, page, monkeypatch):
+    @shop.task(name="deposit", durable=True, limits=[Limit("lock", max_concurrency=1)], shared=False)
+    def deposit():
+        shop.operations.queues.pause("celery")
+        durable.step(durable.Step("ask", autoretry_for=(ZeroDivisionError,), default_retry_delay=1), divmod, 1, 0)
+
+    with start_worker(shop, perform_ping_check=False):
+        result = deposit.delay()
+        eventually(lambda: result.state == "RETRY")
+
+    monkeypatch.setattr(holders, "OVERDUE_S", 0.0)
+    page.goto("#/limits")
+    expect(page.locator(".notice.warn")).to_contain_text(f"celeriac control revoke {result.id} --terminate")
+
+    look(page, "blocked-key")
+    page.get_by_role("link", name="Open the task").click()
+    expect(page.locator("#page")).to_contain_text(result.id)
 
 
 def test_the_chip_of_a_value_with_a_quote_finds_its_task(shop, page):
