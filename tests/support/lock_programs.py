@@ -49,6 +49,8 @@ OWN_WAITS = ("sleep", "event", "call")
 PARTS = ("step", "retry", "retry", "rate", "rate", *OWN_WAITS) * 3 + ("long retry", "fail", "give up", "give up")
 PACE = Limit("pace", rate="1/m")
 POLL_S = 8
+CRASHES_MAX = 3
+"""After this many crashes in a row, a task fails under the default settings."""
 
 
 class Call(NamedTuple):
@@ -181,7 +183,8 @@ class Player:
 
     def work(self, key, name, what, failures=0, ends_stretch=False):
         self.tell(key, name, what)
-        if self.in_stretch.get(name) and self.last_worker.get(key) != name:
+        has_overlap = self.in_stretch.get(name) and self.last_worker.get(key) != name
+        if has_overlap and not self.was_killed_while_failing(name):
             self.faults.append(f"overlap: {self.last_worker.get(key)} ran inside {name}, before {what}")
         self.last_worker[key] = name
         self.in_stretch[name] = not ends_stretch
@@ -189,6 +192,15 @@ class Player:
         self.attempts[name, what] += 1
         if self.attempts[name, what] <= failures:
             raise ConnectionError
+
+    def was_killed_while_failing(self, name):
+        """Return whether a call runs although its crashes have failed it, because a kill has kept that from being committed.
+
+        It has given up the lock then, and is repeated. The manual has this among the known limits.
+        """
+        task_id = self.results[name.removesuffix(" again")].id
+        states = [run.state for run in self.sandbox.ran if run.id == task_id]
+        return states[-CRASHES_MAX:] == ["CRASHED"] * CRASHES_MAX
 
     def fail_once(self, key, name):
         is_first = not self.attempts[name, "fail"]

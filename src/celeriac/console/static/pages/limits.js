@@ -53,7 +53,7 @@ function holderNotices(limit) {
   const notices = [limit.use, ...limit.keys].flatMap((use) =>
     use.holders
       .filter((holder) => holder.warning)
-      .map((holder) => h("div.notice.warn", h("b", limit.name), " ", use.digest !== "" && keyCell(limit, use), ": ", sentence(holder.warning), " ", h("a", { href: url("task", { id: holder.task_id }) }, "Open the task"))),
+      .map((holder) => h("div.notice.warn", h("b", limit.name), use.digest !== "" && [" ", keyCell(limit, use)], ": ", sentence(holder.warning), " ", h("a", { href: url("task", { id: holder.task_id }) }, "Open the task"))),
   );
   return notices.slice(0, NOTICES_MAX);
 }
