@@ -137,6 +137,7 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
     "_core/model/calls/introspection.py": [Private("wrapt.decorators:_AdapterFunctionWrapper", "_self_adapter")],
     "_core/model/advice/tolerance.py": [_GETFRAME],
     "_settings/default_file.py": [_GETFRAME],
+    "_core/model/runs/only_slot.py": [Patch("threading:Thread", "start")],
     "_core/pools/green.py": [
         _SOCKET,
         Private("_thread", "_local"),

@@ -105,7 +105,10 @@ def make_env(
     config: WorkerConfig, tasks: Mapping[str, Runnable], is_stopping: Callable[[], bool], clock: Clock | None = None
 ) -> ProcessEnv:
     """Create the state shared by all runs of this process."""
-    signatures = SecretSignatures({name: task._celeriac.policy.hidden for name, task in tasks.items()})
+    # A sandbox has a clock. It is made for each test, which must not pay for the policies of all tasks.
+    hidden = {} if clock is not None else {name: task._celeriac.policy.hidden for name, task in tasks.items()}
+    signatures = SecretSignatures(hidden)
+
     run_environment = RunEnvironment(
         hostname=config.hostname,
         loglevel=level_of(config.loglevel),
