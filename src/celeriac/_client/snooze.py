@@ -25,14 +25,14 @@ from celeriac._core.rules.durations import duration_in_words
 from celeriac._core.wire.protocol2 import encode_call
 from celeriac._settings.serializers import app_serializer
 
-_DELAY_S_MAX = 1e9
-"""Almost 32 years. Every POSIX time since 2001, as in the header ``X-RateLimit-Reset``, is larger."""
-
 
 def make_snooze(task: TaskLike, delay: object, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> Snooze:
     """Implement `Task.snooze`, which lists the errors."""
     run, received = _snoozing_run(task)
-    delay_s = _delay_s(task, delay)
+    try:
+        delay_s = retry_after_s(delay, task.app._celeriac.times.wall(), may_be_negative=True)
+    except ValueError as exc:
+        raise ValueError(f"{task.name}: snooze(): {exc}") from None
 
     fields = amend_fields(received, run.context)
     has_new_arguments = args is not None or kwargs is not None
@@ -50,19 +50,6 @@ def make_snooze(task: TaskLike, delay: object, args: Sequence[Any] | None, kwarg
     note_inherited_arguments(run, fields, args, kwargs)
     run.has_snoozed = True
     return Snooze(f"by a snooze of {duration_in_words(delay_s)}", call)
-
-
-def _delay_s(task: TaskLike, delay: object) -> float:
-    try:
-        delay_s = retry_after_s(delay, task.app._celeriac.times.wall(), may_be_negative=True)
-    except ValueError as exc:
-        raise ValueError(f"{task.name}: snooze(): {exc}") from None
-
-    if delay_s > _DELAY_S_MAX:
-        raise ValueError(
-            f"{task.name}: snooze(): the delay {delay!r} is over 30 years; if it is a POSIX time, subtract time.time()"
-        )
-    return delay_s
 
 
 def _snoozing_run(task: TaskLike) -> tuple[Run, RequestFields]:

@@ -251,8 +251,6 @@ def test_a_returned_snooze_displaces_a_caught_retry_and_other_snoozes(app, sandb
         ({"delay": "-inf"}, ValueError, r"snooze\(\): a duration must be finite and not negative"),
         ({"delay": "nan"}, ValueError, "must be finite"),
         ({"delay": "soon"}, ValueError, "not a valid duration"),
-        ({"delay": 1_800_000_000}, ValueError, r"if it is a POSIX time, subtract time.time\(\)"),
-        ({"delay": "1800000000"}, ValueError, "POSIX time"),
         ({"delay": None}, ValueError, "None is not a duration"),
         ({"args": "abc"}, TypeError, "args must be a list or tuple"),
         ({"kwargs": [1]}, TypeError, "kwargs must be a mapping"),
