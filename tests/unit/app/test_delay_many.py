@@ -288,6 +288,18 @@ def test_adelay_applies_an_override_of_delay_once(app, way, base):
         assert asyncio.run(task.adelay(7)).get() == ["ann", 7, ""]
 
 
+@pytest.mark.parametrize("method", ["delay", "adelay"])
+def test_an_asynchronous_delay_that_calls_adelay_sends_once(app, peek, method):
+    class Awaited(Task):
+        async def delay(self, *args, **kwargs):
+            return await self.adelay(*args, **kwargs)
+
+    task = app.task(name="awaited", base=Awaited)(lambda number: None)
+    result = asyncio.run(getattr(task, method)(1))
+
+    assert [message.id for message in peek(app)] == [result.id]
+
+
 def test_adelay_returns_what_a_replaced_delay_returns(app, peek, monkeypatch):
     task = app.task(ship)
     monkeypatch.setattr(task, "delay", lambda *args, **kwargs: (args, kwargs))
