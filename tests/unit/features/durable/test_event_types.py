@@ -229,6 +229,19 @@ def test_the_aliases_of_a_pydantic_model_count_as_its_fields():
     assert not unknown_field_in(Converting, {"user": 1})
 
 
+def test_the_computed_fields_in_the_dump_of_a_pydantic_model_are_known():
+    pydantic = pytest.importorskip("pydantic")
+
+    class Refund(pydantic.BaseModel):
+        cents: int
+
+        @pydantic.computed_field
+        def euros(self) -> float:
+            return self.cents / 100
+
+    assert not unknown_field_in(Refund, Refund(cents=5).model_dump())
+
+
 def test_a_large_type_is_recorded_without_its_fields():
     wide = make_dataclass("Wide", [(f"field_{number}", int) for number in range(200)])
     assert len(encode_event_type(wide, with_choices=True)) < 200

@@ -205,6 +205,10 @@ class ShapeReader:
             if has_alias:
                 alias_keys += [key for key in _keys_of_alias(field["validation_alias"]) if key != name]
 
+        # A dump of the model has its computed fields too.
+        for computed in schema["schema"].get("computed_fields") or ():
+            alias_keys += filter(None, (computed["property_name"], computed.get("alias")))
+
         has_fixed_fields = depth > 0 and schema.get("config", {}).get("extra_fields_behavior") != "allow"
         other_keys = tuple(alias_keys) if has_fixed_fields else None
         return Shape(cls.__name__, ("dict",), fields=fields, optional=tuple(optional), other_keys=other_keys)
