@@ -205,6 +205,8 @@ def test_a_lost_holder_is_named_with_the_command_that_frees_its_key(app, sandbox
         assert "deposit[deposit 7] keeps a permit" in text
         assert "celeriac control revoke 'deposit 7' --terminate" in text
 
+    assert "is lost if this answer does not change" in app.operations.tasks.why(result.id).text
+
     result.revoke(terminate=True)
     sandbox.advance(CHECKED_S)
     assert did[-1] == "other"
@@ -370,6 +372,30 @@ class TestAPriority:
 
     def test_is_not_lent_to_a_holder_that_is_as_urgent(self, play):
         assert play("low") == 30
+
+    @pytest.mark.parametrize("arrives_after_s", [1, 70], ids=["before the undo", "during it"])
+    def test_is_lent_to_the_run_that_follows_an_undo(self, app, sandbox, did, other, wait_in_step, arrives_after_s):
+        refund = app.task(name="refund", priority="high")(lambda: did("refund"))
+
+        @app.task(name="report")
+        def report():
+            did("report")
+            sandbox.advance(10)
+
+        @app.task(name="deposit", durable=True, limits=[LOCK], priority="low")
+        def deposit(account):
+            with durable.undo("ask", refund.s().set(countdown=60)):
+                wait_in_step()
+                durable.cancel("declined")
+
+        deposit.delay("a")
+        sandbox.advance(arrives_after_s)
+        other.apply_async(["a"], priority="high")
+        sandbox.advance(100 - arrives_after_s)
+        report.delay_many([()] * 30)
+        sandbox.advance(400)
+
+        assert did.index("refund") < did.index("other") < 15
 
     def test_is_no_longer_lent_once_the_urgent_call_has_gone(self, app, sandbox, other, wait_in_step):
         @app.task(name="deposit", durable=True, limits=[LOCK])
