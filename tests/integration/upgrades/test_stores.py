@@ -42,7 +42,7 @@ RABBIT_STORE = "rabbitmq.jsonl"
 TABLES = "tables.json"
 DIGESTS = HERE / "stores.sha256"
 """A line for each store that was ever recorded, as ``sha256sum`` prints it."""
-FORMAT = 8
+FORMAT = 9
 FOLDERS = [f"format-{number}" for number in range(1, FORMAT + 1)]
 STORES = {
     "sqlite": ("sqlite.sql", dumps.dump_sqlite, dumps.load_sqlite),
@@ -177,7 +177,7 @@ def new_vhost(rabbit_server, last_cleanup):
     return make
 
 
-@pytest.mark.proof_variants("format-8")
+@pytest.mark.proof_variants("format-[89]")
 @pytest.mark.parametrize("folder", FOLDERS)
 def test_the_recorded_messages_of_rabbitmq_are_run(folder, new_vhost, tmp_path):
     finish_on_rabbit(HERE / folder / RABBIT_APP.name, tmp_path, new_vhost(), (HERE / folder / RABBIT_STORE).read_text())
