@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from support.databases import new_url
+from support.databases import clean_url, new_url
 from support.processes import run_python
 from support.waiting import SCALE, limit_s
 
@@ -32,6 +32,10 @@ from celeriac.exceptions import BackendUnavailable, BrokerUnavailable
 
 app = Celeriac(broker=url, backend="rpc://" if url.startswith("amqp") else url)
 app.conf.broker_connection_timeout = timeout_s
+if situation in ("line", "silent line"):
+    from sqlalchemy import event
+    from sqlalchemy.pool import Pool
+    app.conf.broker_transport_options = {"pool_size": 1, "max_overflow": 0}
 errors, waits_s = [], []
 
 def send(number):
@@ -73,6 +77,21 @@ if situation in ("reads", "silence"):
     read(0)
 if situation == "silence":
     os.kill(server_pid, signal.SIGSTOP)
+if situation == "line":
+    # Each request keeps the only connection for a while, and all together for three timeouts.
+    event.listen(Pool, "checkout", lambda *_: time.sleep(3 * timeout_s / count))
+if situation == "silent line":
+    # A lock leaves the later sends without an answer, after the line has begun to move.
+    from sqlalchemy import create_engine
+    other = create_engine(url.replace("postgresql:", "postgresql+psycopg:").replace("mysql:", "mysql+pymysql:")).connect()
+    is_postgres = other.dialect.name == "postgresql"
+    checkouts = []
+
+    @event.listens_for(Pool, "checkout")
+    def lock_at_third_send(*_):
+        checkouts.append(None)
+        if len(checkouts) == 3:
+            other.exec_driver_sql("LOCK celeriac.celeriac_message" if is_postgres else "LOCK TABLES celeriac_message WRITE")
 
 threads = [threading.Thread(target=work, args=(number,)) for number in range(count)]
 if situation in ("connects", "new queues"):
@@ -123,6 +142,26 @@ def test_a_silent_redis_raises_in_all_waiting_threads_within_one_timeout(make_re
 
     assert len(errors) == 60
     assert longest_s < limit_s(1.5 * TIMEOUT_S + 0.5)
+
+
+@pytest.mark.proof_variants("eventlet|threads|mariadb")
+@pytest.mark.parametrize("library", ["threads", "gevent", "eventlet"])
+@pytest.mark.parametrize("database", ["postgres", "mariadb"])
+def test_sends_wait_for_a_connection_while_the_database_answers_others(request, database, library, tmp_path):
+    errors, longest_s = run(tmp_path, library, new_url(request, database, tmp_path), "line", count=30)
+
+    assert errors == []
+    assert longest_s > TIMEOUT_S
+
+
+@pytest.mark.proof_variants("threads|mariadb")
+@pytest.mark.parametrize("library", ["threads", "gevent"])
+@pytest.mark.parametrize("database", ["postgres", "mariadb"])
+def test_sends_that_wait_for_a_connection_raise_in_time_once_nobody_is_answered(request, database, library, tmp_path):
+    errors, longest_s = run(tmp_path, library, clean_url(request, database, tmp_path), "silent line", count=60)
+
+    assert len(errors) == 58
+    assert longest_s < limit_s(2 * TIMEOUT_S + 1)
 
 
 @pytest.mark.proof

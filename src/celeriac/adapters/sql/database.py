@@ -365,6 +365,7 @@ class Database:
                     pause_s = self._prepare_repeat(pool, call, exc)
                 else:
                     self._grown_s.pop(code, None)
+                    pool.watchdog.has_answered = True
                     return result
                 time.sleep(pause_s)
 
@@ -411,7 +412,7 @@ class Database:
         begun = call.begun if call.attempts == 1 else None
         if begun is None:
             generation = pool.generation
-            conn = pool.connect(call.limit_s)
+            conn = pool.connect(call)
             attempt = SqlAttempt(conn, self.family, is_write=mode != "read", may_pipeline=not may_be_locked)
         else:
             generation = begun.generation
@@ -546,6 +547,8 @@ def _connect(
         return open_driver(*args, **{**arguments, **{name: value for name, value in login.items() if value}})
 
     call = current_call.get()
+    if call is not None:
+        call.is_in_line = False  # answers on other connections must not prolong this connect
     left_s = timeout_s if call is None else call.left_s
     # Without a limit, as in an atomic task, the caller waits for a pooler and abandons no connection.
     needs_greeting = call is not None and dialect.name == POSTGRESQL

@@ -44,9 +44,12 @@ class SocketId(NamedTuple):
 
 
 class WatchedCall:
-    """One call in progress. Its limit is on silence: the count starts again whenever its socket transfers bytes."""
+    """One call in progress. Its limit is on silence: the count starts again whenever its socket transfers bytes.
 
-    __slots__ = ("is_expired", "limit_s", "seen_at", "seen_bytes", "silent_s", "socket")
+    While it waits for a free connection, the count starts again whenever the server has answered another call.
+    """
+
+    __slots__ = ("is_expired", "is_in_line", "limit_s", "seen_at", "seen_bytes", "silent_s", "socket")
 
     def __init__(self, limit_s: float) -> None:
         self.limit_s = limit_s
@@ -59,18 +62,22 @@ class WatchedCall:
         """The socket on which the call waits, if any."""
         self.is_expired = False
         """Whether `socket` was shut down."""
+        self.is_in_line = False
+        """Whether it waits for a connection that other calls use."""
 
     @property
     def left_s(self) -> float:
         """The seconds of silence that remain."""
         return self.limit_s - self.silent_s - min(time.monotonic() - self.seen_at, 2 * _CHECK_S)
 
-    def check(self) -> None:
+    def check(self, *, has_answered_others: bool) -> None:
         """Count the time since the last check, and end the connection if the limit is reached."""
         # If this check is late, this process was suspended, which says nothing about the server. `left_s` therefore
         # counts at most two intervals for the time since the last check.
         self.silent_s = self.limit_s - self.left_s
         self.seen_at = time.monotonic()
+        if self.is_in_line and has_answered_others:
+            self.silent_s = 0.0
 
         # The call has no socket yet, or the driver has closed it and the descriptor may now belong to another file.
         known = self.socket
@@ -100,6 +107,8 @@ class Watchdog:
         self._idle_checks = 0
         self._thread: threading.Thread | None = None
         self._interrupt = threading.Event()
+        self.has_answered = False
+        """Whether a call has succeeded since the last check. The calls set it."""
 
     def add(self, call: WatchedCall) -> None:
         """Start watching a call."""
@@ -145,8 +154,11 @@ class Watchdog:
                 if self._idle_checks > _IDLE_CHECKS_MAX:
                     self._thread = None
                     return
+
+                has_answered = self.has_answered
+                self.has_answered = False
                 for call in self._calls:
-                    call.check()
+                    call.check(has_answered_others=has_answered)
                 pause_s = min([_CHECK_S, *(left_s for call in self._calls if (left_s := call.left_s) > 0)])
             if self._interrupt.wait(pause_s):
                 self._interrupt.clear()

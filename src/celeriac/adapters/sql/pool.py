@@ -60,8 +60,8 @@ class SqlPool:
         self._is_kept_wanted = False
         self.engine.dispose(close=False)
 
-    def connect(self, timeout_s: float) -> sa.Connection:
-        """Take a connection. Raises TimeoutError if others have been first in line for `timeout_s`.
+    def connect(self, call: WatchedCall) -> sa.Connection:
+        """Take a connection. Raises TimeoutError if the call waits in line, and the server answers nobody for its limit.
 
         SQLAlchemy would give a free one back to the caller that has just returned it, while another waits in vain. So
         if connections are short, callers line up at a lock, and one connection is reserved for the holder of that lock.
@@ -71,12 +71,20 @@ class SqlPool:
         next_in_line = self._next_in_line
         if _has_more_than(self.engine.pool, reserved=int(next_in_line.locked())):
             return self.engine.connect()
-        if not next_in_line.acquire(timeout=max(timeout_s, 0.0)):
-            raise TimeoutError
+
+        call.is_in_line = True
+        is_first = False
         try:
+            wait_s = call.limit_s
+            while not (is_first := next_in_line.acquire(timeout=max(wait_s, 0.0))):
+                wait_s = call.left_s
+                if wait_s <= 0:
+                    raise TimeoutError
             return self.engine.connect()
         finally:
-            next_in_line.release()
+            call.is_in_line = False
+            if is_first:
+                next_in_line.release()
 
     def release(self, conn: sa.Connection, generation: int) -> None:
         """Give back a connection that was taken in this generation."""
