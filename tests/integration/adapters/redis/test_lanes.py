@@ -136,6 +136,22 @@ def test_the_server_follows_a_set_of_skipped_lanes(open_broker, outside, proxy, 
         assert ids(broker.take(Q, 9, 0.0)) == [f"{free}{number}" for number in range(3)]
 
 
+@pytest.mark.parametrize("other_count", [8, 24, 100])
+def test_reopened_lanes_keep_their_order_and_go_back_only_if_far_more_stay_skipped(open_broker, other_count):
+    """The turns are shared. A lane that one consumer moves back loses its turn to those that only another one skips."""
+    first, second = open_broker(lease_s=600.0), open_broker(lease_s=600.0)
+    reopened = list("abcdefgh")
+    others = [f"other{number}" for number in range(other_count)]
+    first.publish([message(lane, lane) for lane in reopened + others])
+    first.lanes.skip_lanes(frozenset(reopened + others))
+    assert not first.take(Q, 1, 0.0)
+
+    second.publish([message("late")])
+    first.lanes.reopen_lanes(frozenset(reopened))
+    expected = ["late", *reopened] if other_count == 100 else [*reopened, "late"]
+    assert drain(first) == expected
+
+
 # ----------------------------------------------------------------------------------------------------------- wakeups
 
 
