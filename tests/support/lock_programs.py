@@ -112,6 +112,7 @@ class Player:
         self.lost = set()
         """The names of the calls whose messages may have been lost."""
         self.revoked = set()
+        self.terminated = set()
         self.in_stretch = {}
         self.last_worker = {}
         """The name of the call that has last worked on each key."""
@@ -184,15 +185,22 @@ class Player:
 
     def work(self, key, name, what, failures=0, ends_stretch=False):
         self.tell(key, name, what)
-        has_overlap = self.in_stretch.get(name) and self.last_worker.get(key) != name
-        if has_overlap and not self.was_killed_while_failing(name):
-            self.faults.append(f"overlap: {self.last_worker.get(key)} ran inside {name}, before {what}")
-        self.last_worker[key] = name
-        self.in_stretch[name] = not ends_stretch
+
+        # A termination frees the key at once, although an undo that was sent before still runs.
+        is_undo_of_terminated = what == "undo" and name in self.terminated
+        if not is_undo_of_terminated:
+            self.check_turn(key, name, what)
+            self.in_stretch[name] = not ends_stretch
 
         self.attempts[name, what] += 1
         if self.attempts[name, what] <= failures:
             raise ConnectionError
+
+    def check_turn(self, key, name, what):
+        has_overlap = self.in_stretch.get(name) and self.last_worker.get(key) != name
+        if has_overlap and not self.was_killed_while_failing(name):
+            self.faults.append(f"overlap: {self.last_worker.get(key)} ran inside {name}, before {what}")
+        self.last_worker[key] = name
 
     def was_killed_while_failing(self, name):
         """Return whether a call runs although its crashes have failed it, because a kill has kept that from being committed.
@@ -368,9 +376,11 @@ class Player:
         result.revoke(terminate=terminate)
 
     def terminate(self, call):
+        self.terminated.add(call.name)
         self.revoke(call, terminate=True)
 
     def delete(self, call):
+        self.terminated.add(call.name)
         self.queues.deleting("celery", [self.results[call.name].id]).run()
 
     def retry(self, _call):
