@@ -437,10 +437,9 @@ def test_a_customer_gets_a_schedule_although_the_site_dies_at_the_commit(billing
         site.kill()
         site.wait(WAIT_S)
     eventually(lambda: billing.count("billing_customer"), WAIT_S)
-    assert schedule_names(billing) == []
 
-    billing.start_worker("-c", "1")
-    eventually(lambda: schedule_names(billing) == ["bill-acme"], WAIT_S)
+    # Whoever reads the schedules makes the dead process's change, so this needs no worker.
+    assert schedule_names(billing) == ["bill-acme"]
 
 
 @pytest.mark.parametrize(

@@ -63,6 +63,7 @@ def test_an_urgent_call_takes_the_holder_past_a_backlog(signing, cluster, tmp_pa
 def test_a_purge_frees_the_key_on_a_broker_that_cannot_show_its_messages(cluster, tmp_path):
     jobs, start = cluster
     stop_holder(jobs, start)
+    time.sleep(1)  # a message with so short a delay is in its queue before it is due
 
     assert jobs.app.operations.queues.purge("celery") == 1
     start("-c", "1", "-Q", "audits")
