@@ -5,6 +5,9 @@ the jobs of one fair lane may be in many limiters, such as one for each account 
 turns at a bucket too, and within a lane's turn its limiters do. A limiter without a single fair lane has turns of its
 own, of one grant each.
 
+A gate shares its turn with those limiters of its fair lane that have left nothing in a lane, and among these the oldest job
+goes first. A call thus loses no place in line because its key has refused it for a moment.
+
 That order applies twice: to the limiters that hold jobs, when they ask for permits, and to those that are suspended
 (`SuspendedLimiters`).
 """
@@ -34,12 +37,15 @@ def note_fair_key(limiter: Limiter, fair_key: str) -> None:
 
 
 def asking_order(limiter: Limiter) -> tuple[int, float, float]:
-    """Return the key by which limiters ask for permits: the most urgent first, then the one whose turn was longest ago."""
-    turn = limiter.turn
+    """Return the key by which limiters ask for permits: the most urgent first, then the one whose turn was longest ago.
+
+    It is equal for the limiters that share the turn of a gate.
+    """
+    turn = turn_in_lane = limiter.turn_in_lane
     if limiter.fair_key and (scarce := [bucket for bucket in limiter.buckets if bucket.is_scarce]):
         most_shared = max(scarce, key=lambda bucket: (len(bucket.turns), not bucket.key.digest))
         turn = most_shared.turns.get(limiter.fair_key, turn)
-    return -limiter.urgency, turn.ended_at, limiter.turn.ended_at
+    return -limiter.urgency, turn.ended_at, turn_in_lane.ended_at
 
 
 def grant_max(limiter: Limiter, weights: LaneWeights) -> float:
@@ -55,6 +61,12 @@ def grant_max(limiter: Limiter, weights: LaneWeights) -> float:
     shared = [bucket for bucket in limiter.buckets if bucket.is_scarce and len(bucket.turns) > 1]
     interval_s = max((bucket.interval_s for bucket in shared), default=0.0)
     return 1 + _ANSWERS_PER_GRANT * limiter.answer_s // interval_s if interval_s else inf
+
+
+def ends_turn(limiter: Limiter, count: int, weights: LaneWeights) -> bool:
+    """Return whether a grant of `count` permits is certain to end the turn of a limiter and of its fair lane."""
+    has_all_starts = 1 < limiter.starts_left <= count
+    return has_all_starts or not limiter.fair_key or weights.of(limiter.fair_key) == 1
 
 
 def note_grant(limiter: Limiter, count: int, limits: LimitState, now_s: float) -> None:
@@ -77,7 +89,7 @@ def note_grant(limiter: Limiter, count: int, limits: LimitState, now_s: float) -
 
     is_last_grant = has_several_starts and not limiter.is_in_turn
     weight = 1 if is_last_grant else limits.weights.of(limiter.fair_key)
-    limiter.turn.use(weight, now_s)
+    limiter.turn_in_lane.use(weight, now_s)
     for bucket in limiter.buckets:
         if turn := bucket.turns.get(limiter.fair_key):
             turn.use(weight, now_s)
