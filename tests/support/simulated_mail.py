@@ -49,7 +49,9 @@ class MailCluster(Cluster):
             args = (tenant, next(self.ids), domain, campaign)
             lane = lane_of(self.tasks["mail"], args, {})
             headers = {SUBLANE_HEADER: rule_sublane(BY_CAMPAIGN, args, {})}
-            calls.append(Call(id=str(args[1]), task="mail", queue="q", args=args, lane=lane, headers=headers, **options))
+            calls.append(
+                Call(id=str(args[1]), task="mail", queue="q", args=args, lane=lane, headers=headers, **options)
+            )
         self.broker.publish(list(map(encode_call, calls)))
         return [call.args[1] for call in calls]
 

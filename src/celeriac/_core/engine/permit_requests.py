@@ -26,6 +26,7 @@ from celeriac._core.engine.reserve import expected_reserve, reserve_max
 from celeriac._core.engine.state import EPSILON_S, EngineOutput, EngineState, InFlightJob, PoolState
 from celeriac._core.engine.turns import asking_order, ends_turn, grant_max
 from celeriac._core.limits.buckets import RARE_S
+from celeriac._core.model.ports.lanes import LaneWeights
 
 _PERMITS_AHEAD_S = 0.1
 """Under a global rate limit, one request covers the starts of this much time, plus the time that an answer takes."""
@@ -39,6 +40,9 @@ _JOINT_AHEAD_S = 0.03
 _ANSWERS_PER_JOINT = 2
 """A joint request is for the starts of this much time, plus that of this many answers. The store grants no more at once."""
 
+_Waiting = Mapping[Limiter, Sequence[InFlightJob]]
+"""By limiter, the most urgent of its held jobs that need a permit."""
+
 
 class _Precedence:
     """The order in which limiters ask for permits in one pass, and the buckets that more urgent ones keep for themselves.
@@ -49,7 +53,7 @@ class _Precedence:
 
     __slots__ = ("_kept_for", "_least_urgency", "limiters")
 
-    def __init__(self, jobs: Mapping[Limiter, Sequence[InFlightJob]]) -> None:
+    def __init__(self, jobs: _Waiting) -> None:
         self.limiters = list(jobs)
         if len(jobs) > 1:
             self.limiters.sort(key=lambda limiter: (asking_order(limiter), jobs[limiter][0].seq))
@@ -73,17 +77,22 @@ class _Precedence:
 class _Request:
     """A request that is being put together, in the name of the limiter of its first part."""
 
-    __slots__ = ("leader", "parts", "pool", "requests", "room")
+    __slots__ = ("bucket", "leader", "parts", "pool", "requests", "room", "waiting")
 
-    def __init__(self, leader: Limiter, pool: PoolState) -> None:
+    def __init__(self, leader: Limiter, pool: PoolState, waiting: _Waiting) -> None:
         self.leader = leader
         self.pool = pool
+        self.waiting = waiting
+
         self.parts: list[RequestPart] = []
         self.requests: list[PermitRequest] = []
         """One for each of the `parts`."""
+        leader.asked_parts = self.parts
+
+        self.bucket: Bucket | None = None
+        """The bucket of a rate whose other limiters may join it, if any may."""
         self.room = 0
         """The number of permits for which further parts may ask."""
-        leader.asked_parts = self.parts
 
     def add(
         self, limiter: Limiter, own_limiter: Limiter, jobs: Sequence[InFlightJob], count: int, now_s: float
@@ -95,13 +104,17 @@ class _Request:
         limiter.asked_urgency = first_job.urgency
         self.room -= count
 
+        gate = own_limiter.gate
+        has_others = gate is not None and any(job.own_limiter is not own_limiter for job in self.waiting.get(gate, ()))
+        wanted_by_others = gate.buckets if gate is not None and has_others else ()
+
         buckets: list[BucketRequest] = []
         for limit, bucket in zip(own_limiter.shared_limits, own_limiter.buckets, strict=True):
             bucket.asked += 1
             bucket.has_released = False
             costs = () if limit.cost is None else tuple(job.costs[limit.name] for job in jobs if job.costs)
             waited_s = max(0.0, now_s - bucket.refused_since)
-            buckets.append(BucketRequest(limit, bucket.key, waited_s=waited_s, costs=costs))
+            buckets.append(BucketRequest(limit, bucket.key, waited_s, costs, keeps_position=bucket in wanted_by_others))
 
         seqs = [job.seq for job in jobs if job.costs or limiter.is_gate]
         self.parts.append(RequestPart(limiter, own_limiter, own_limiter.buckets, seqs))
@@ -121,10 +134,23 @@ class _Request:
         self.requests.append(request)
 
     def takes(self, limiter: Limiter, pool: PoolState) -> bool:
-        """Return whether a further limiter may join. A fair lane has one turn, so only one of its limiters may."""
-        if self.room <= 0 or limiter.needs_precheck or pool is not self.pool or limiter.urgency != self.leader.urgency:
+        """Return whether a further limiter may join."""
+        bucket = self.bucket
+        if bucket is None or self.room <= 0 or bucket not in limiter.buckets:
             return False
-        return not limiter.fair_key or all(part.limiter.fair_key != limiter.fair_key for part in self.parts)
+        if limiter.needs_precheck or pool is not self.pool or limiter.urgency != self.leader.urgency:
+            return False
+
+        # The limiters of a fair lane are next to each other in the order, and together they would exceed its turn.
+        is_of_same_lane = bool(limiter.fair_key) and limiter.fair_key == self.parts[-1].limiter.fair_key
+        return not (bucket.is_scarce and is_of_same_lane)
+
+    def end_unless_done(self, limiter: Limiter, weights: LaneWeights) -> None:
+        """Take no further limiter if this one, which has just been added, would ask a scarce bucket again before it."""
+        if self.bucket is not None and self.bucket.is_scarce:
+            is_done = limiter.asked >= len(self.waiting[limiter]) and ends_turn(limiter, limiter.asked, weights)
+            if not is_done:
+                self.room = 0
 
     def has_bucket(self, bucket: Bucket) -> bool:
         """Return whether a part asks this bucket."""
@@ -138,7 +164,7 @@ class _Request:
 
 def request_permits(
     state: EngineState,
-    without_permit: Mapping[Limiter, Sequence[InFlightJob]],
+    without_permit: _Waiting,
     unused_permits: Counter[Limiter],
     now: Now,
     out: EngineOutput,
@@ -146,40 +172,34 @@ def request_permits(
     """Request permits for the held jobs that need one, and note in the pools how much room is kept for them.
 
     For each pool, `kept_slots` counts the idle slots that are kept for answers, and `kept_prefetch` counts the further
-    permits that were requested as a reserve. For each limiter, `without_permit` has the most urgent of its jobs that need
-    a permit, and `unused_permits` counts those that have one and have not started.
+    permits that were requested as a reserve. `unused_permits` counts the jobs that have a permit and have not started.
     """
     now_s = now.monotonic
     kept_slots: Counter[PoolState] = Counter()
     kept_prefetch: Counter[PoolState] = Counter()
     requests: list[_Request] = []
-    joint: _Request | None = None  # the request that the next limiter may join
-    joint_bucket: Bucket | None = None
 
     precedence = _Precedence(without_permit)
     state.limits.crowds.clear()
     for limiter in precedence.limiters:
         jobs = without_permit[limiter]
         pool = state.pool_of(jobs[0].task)
-        awaited_bucket = limiter.awaited_bucket(now_s)
-        joined = joint if joint is not None and joint_bucket in limiter.buckets and joint.takes(limiter, pool) else None
+        request = requests[-1] if requests and requests[-1].takes(limiter, pool) else None
 
         wanted_count = _permits_wanted(limiter, len(jobs), unused_permits[limiter])
         needs_request = wanted_count > 0 and not limiter.asked
-        if needs_request and _is_open(state, limiter, joined, now_s) and not precedence.blocks(limiter, pool):
+        if needs_request and _is_open(state, limiter, request, now_s) and not precedence.blocks(limiter, pool):
             wanted_jobs = jobs[: int(min(wanted_count, grant_max(limiter, state.limits.weights)))]
             idle_slots = _idle_slots(pool) - kept_slots[pool]
-            if joined is not None:
-                _join(state, joined, limiter, wanted_jobs, idle_slots, now_s)
-            elif joined := _begin_request(state, limiter, wanted_jobs, idle_slots, now, out):
-                requests.append(joined)
-                if joined.room > 0 and awaited_bucket is not None and awaited_bucket.interval_s:
-                    joint, joint_bucket = joined, awaited_bucket
+            if request is not None:
+                _join(state, request, limiter, wanted_jobs, idle_slots, now_s)
+            elif request := _begin_request(state, limiter, wanted_jobs, without_permit, idle_slots, now_s):
+                requests.append(request)
 
-            # The next limiter may follow only if this one would not have asked again before it.
-            is_done = limiter.asked >= len(jobs) and ends_turn(limiter, limiter.asked, state.limits.weights)
-            if joined is joint and not is_done:
-                joint = None
+            if not limiter.asked:
+                await_slot(state, pool, len(wanted_jobs), now, out)
+            if request is not None:
+                request.end_unless_done(limiter, state.limits.weights)
         precedence.note(limiter, pool, now_s)
 
         if now_s + EPSILON_S < limiter.keeps_slots_until:
@@ -190,8 +210,8 @@ def request_permits(
             kept_prefetch[pool] += limiter.asked - slot_count if limiter.needs_precheck else limiter.asked_reserve
 
         pool.limited_reserve = max(pool.limited_reserve, expected_reserve(limiter))
-        if awaited_bucket is not None:
-            state.limits.crowds[awaited_bucket, limiter.urgency] += 1
+        if bucket := limiter.awaited_bucket(now_s):
+            state.limits.crowds[bucket, limiter.urgency] += 1
 
     if requests:
         out.effects.append(RequestPermits(tuple(request.finish() for request in requests)))
@@ -251,14 +271,18 @@ def _is_open(state: EngineState, limiter: Limiter, joint: _Request | None, now_s
 
 
 def _begin_request(
-    state: EngineState, limiter: Limiter, jobs: Sequence[InFlightJob], idle_slots: int, now: Now, out: EngineOutput
+    state: EngineState,
+    limiter: Limiter,
+    jobs: Sequence[InFlightJob],
+    waiting: _Waiting,
+    idle_slots: int,
+    now_s: float,
 ) -> _Request | None:
     """Return a request for these jobs, or None if they wait for a slot. `idle_slots` are not kept for other jobs."""
-    now_s = now.monotonic
     pool = state.pool_of(jobs[0].task)
     limiter.asked_reserve = 0
     if limiter.needs_precheck:
-        request = _Request(limiter, pool)
+        request = _Request(limiter, pool, waiting)
         request.add(limiter, limiter, jobs, count=0, now_s=now_s)
         limiter.asked = 1
         limiter.keeps_slots_until = _answer_due_at(state, now_s)
@@ -272,12 +296,14 @@ def _begin_request(
         if idle_slots <= 0:
             # The jobs now wait for a slot and not for the store, so `_holds_longer` must not go by the last refusal.
             limiter.is_contended = False
-            await_slot(state, pool, len(jobs), now, out)
             return None
         limiter.keeps_slots_until = _answer_due_at(state, now_s)
 
-    request = _Request(limiter, pool)
-    request.room = _joint_permits_max(state, limiter, pool, idle_slots)
+    request = _Request(limiter, pool, waiting)
+    request.bucket = _joint_bucket(limiter, now_s)
+    if request.bucket is not None or limiter.is_gate:
+        request.room = _joint_permits_max(state, request.bucket, pool, idle_slots)
+
     later_jobs: Sequence[InFlightJob] = ()
     if limiter.is_gate:
         jobs = jobs[: max(1, request.room)]
@@ -317,18 +343,26 @@ def _join(
         request.add(limiter, own_limiter, own_jobs, count, now_s)
 
 
-def _joint_permits_max(state: EngineState, limiter: Limiter, pool: PoolState, idle_slots: int) -> int:
-    """Return for how many permits a joint request may ask: as many as the rate may grant, and the pool can use in time."""
-    if not (limiter.is_gate or any(bucket.is_scarce for bucket in limiter.buckets)):
-        return 0
+def _joint_bucket(limiter: Limiter, now_s: float) -> Bucket | None:
+    """Return the bucket of the rate at which other limiters may join a limiter's request, if there is one.
 
+    That is the rate that it waits for, or else one of its gate. With a request for each key, a node might ask too slowly
+    for that rate ever to become scarce.
+    """
+    if awaited := limiter.awaited_bucket(now_s):
+        return awaited if awaited.interval_s else None
+
+    gate = limiter if limiter.is_gate else limiter.gate
+    return None if gate is None else next((bucket for bucket in gate.buckets if bucket.interval_s), None)
+
+
+def _joint_permits_max(state: EngineState, rate: Bucket | None, pool: PoolState, idle_slots: int) -> int:
+    """Return for how many permits a joint request may ask: as many as a rate may grant, and the pool can use in time."""
     ahead_s = _JOINT_AHEAD_S + _ANSWERS_PER_JOINT * state.limits.answer_s
-    starts_per_s = sum(host.slots / host.avg_s for host in pool.hosts if host.takes_jobs and host.avg_s)
-    by_slots = idle_slots + ahead_s * starts_per_s
+    by_rate = inf if rate is None else 1 + ahead_s / rate.interval_s
 
-    interval_s = (limiter.awaited_bucket(inf) or limiter.buckets[0]).interval_s
-    by_rate = 1 + ahead_s / interval_s if interval_s else inf
-    return int(min(by_slots, by_rate))
+    starts_per_s = sum(host.slots / host.avg_s for host in pool.hosts if host.takes_jobs and host.avg_s)
+    return int(min(by_rate, idle_slots + ahead_s * starts_per_s))
 
 
 def _answer_due_at(state: EngineState, now_s: float) -> float:
