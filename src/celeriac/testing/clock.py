@@ -30,15 +30,23 @@ class ClockMover(Protocol):
 
 
 class SandboxClock:
-    """A virtual clock that starts at the current time and only moves on request, regardless of machine speed.
+    """A virtual clock that only moves on request, regardless of machine speed.
 
-    It starts on a whole second and moves in whole milliseconds, so that rounding errors cannot separate two events that
-    are due at the same time.
+    It starts at `now`, or else on the current whole second. It moves in whole milliseconds, so that rounding errors
+    cannot separate two events that are due at the same time.
+
+    A datetime does not show which clock it was computed from, so one rule holds for all of them. With `now`, they are
+    times on this clock. Without it, they are from the real clock, and `placed` translates them.
+
+    Raises:
+        TypeError: `now` is not a datetime.
+        ValueError: `now` has no time zone.
     """
 
-    def __init__(self, mover: ClockMover | None = None) -> None:
+    def __init__(self, mover: ClockMover | None = None, now: datetime | None = None) -> None:
         self._mover = mover
-        self._began_at = float(math.floor(time.time()))
+        self._is_set = now is not None
+        self._began_at = float(math.floor(time.time())) if now is None else _timestamp_of(now)
         self._passed_s = 0.0
 
     def wall(self) -> float:
@@ -48,6 +56,12 @@ class SandboxClock:
     def monotonic(self) -> float:
         """Return the virtual seconds since the clock was created."""
         return self._passed_s
+
+    def caller_now(self) -> datetime:
+        """Return the virtual time if the clock was set with `now`, and otherwise the real time."""
+        if self._is_set:
+            return datetime.fromtimestamp(self.wall(), timezone.utc)
+        return datetime.now(timezone.utc)
 
     def move_to(self, at: float) -> None:
         """Advance the clock to the monotonic time `at`, rounded up to a whole millisecond."""
@@ -70,8 +84,11 @@ class SandboxClock:
     def placed(self, options: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the call options with `eta` and `expires` translated to this clock.
 
-        The code under test computes these datetimes from the real clock, so only their offset from now is preserved.
+        Of a datetime from the real clock, only its offset from now is preserved.
         """
+        if self._is_set:
+            return options
+
         names = [name for name in ("eta", "expires") if isinstance(options.get(name), datetime)]
         moved = {name: self._placed(options[name]) for name in names}
         return {**options, **moved} if moved else options
@@ -83,3 +100,12 @@ class SandboxClock:
             ahead_s = _RESOLUTION_S * math.ceil(left_s / _RESOLUTION_S)
         placed = datetime.fromtimestamp(self.wall() + ahead_s, timezone.utc)
         return placed if moment.tzinfo else placed.replace(tzinfo=None)
+
+
+def _timestamp_of(now: object) -> float:
+    example = "datetime(2030, 1, 15, 9, tzinfo=timezone.utc)"
+    if not isinstance(now, datetime):
+        raise TypeError(f"now={now!r} is not a datetime; pass one such as {example}")
+    if now.utcoffset() is None:
+        raise ValueError(f"now={str(now)!r} has no time zone; give it one, as in {example}")
+    return now.timestamp()

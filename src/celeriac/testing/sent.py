@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -18,6 +17,7 @@ from celeriac._core.model.calls.options import HEADER_OPTIONS
 from celeriac._core.model.errors import EncodeError
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Serializer
+from celeriac._core.model.times.clock import AppClock
 from celeriac._core.wire.array_arguments import dump_arrays
 from celeriac._core.wire.headers import aware
 from celeriac._core.wire.protocol2 import decode_request
@@ -38,15 +38,16 @@ class SentMessage:
 
     Args:
         message: The encoded message.
-        at: When it was sent, as a POSIX timestamp on the sandbox's clock.
+        clock: The sandbox's clock, which shows the time of sending.
         accept: The content types that may be decoded.
     """
 
-    def __init__(self, message: Message, at: float, accept: frozenset[str]) -> None:
+    def __init__(self, message: Message, clock: AppClock, accept: frozenset[str]) -> None:
         self.message = message
-        self.at = at
-        self.machine_at = time.time()
-        """When it was sent, on the real clock that the code under test reads."""
+        self.at = clock.wall()
+        """When it was sent, as a POSIX timestamp on the sandbox's clock."""
+        self.caller_at = clock.caller_now().timestamp()
+        """When it was sent, on the clock that the code under test reads. That is the real one without `now`."""
         self._accept = accept
 
     @property
@@ -274,8 +275,8 @@ class MessageMatcher:
         if isinstance(wanted, timedelta):
             wanted = wanted.total_seconds()
         if isinstance(wanted, datetime):
-            # The test has computed this datetime from the real clock, and not from that of the sandbox.
-            wanted = aware(wanted).timestamp() - sent.machine_at
+            # The test may have computed this datetime from the real clock, and not from that of the sandbox.
+            wanted = aware(wanted).timestamp() - sent.caller_at
             return actual, actual is not None and abs(wanted - actual) < _NEAR_S
         if name == "headers" and isinstance(wanted, Mapping):
             return actual, all(key in actual and _is_same(value, actual[key], sent) for key, value in wanted.items())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from datetime import datetime, timezone
 from typing import Any, Protocol
 
 
@@ -22,8 +23,12 @@ class Clock(Protocol):
 class AppClock(Clock, Protocol):
     """The clock that an app uses to send calls and to wait for results."""
 
+    def caller_now(self) -> datetime:
+        """Return the time in UTC from which callers compute their datetimes. `app.now()` shows it."""
+        ...
+
     def placed(self, options: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return call options with their datetimes converted from the system clock, which callers use, to this one."""
+        """Return call options with their datetimes converted from the clock of `caller_now` to this one."""
         ...
 
     def sleep(self, duration_s: float, /) -> object:
@@ -42,6 +47,11 @@ class SystemClock:
     """Return the time in POSIX seconds. It may jump."""
     monotonic = staticmethod(time.monotonic)
     """Return the monotonic time in seconds."""
+
+    @staticmethod
+    def caller_now() -> datetime:
+        """Return the time in UTC."""
+        return datetime.now(timezone.utc)
 
     @staticmethod
     def placed(options: Mapping[str, Any]) -> Mapping[str, Any]:
