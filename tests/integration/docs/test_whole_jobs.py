@@ -36,6 +36,7 @@ pytestmark = pytest.mark.slow
         ("outgoing-webhooks", ["webhooks.py"]),
         ("import-a-file", ["importer.py"]),
         ("sync-accounts", ["accounts.py"]),
+        ("allowed-hours", ["mails.py"]),
         ("billing-by-period", ["billing/models.py", "billing/tasks.py", "billing/customers.py"]),
     ],
 )
