@@ -5,7 +5,8 @@ differs from that of any other call only in the id and the arguments. `celeriac.
 each task, and `celeriac.app.sending.publish_plain` sends such calls, for ``delay()`` and for ``delay_many()``.
 
 With lanes or limits, the same holds among the calls that have equal keys, so each key gets a template. The calls that a
-running task sends also name that task. Their templates are made for one ``delay_many()``.
+running task sends also name that task. Their templates are made for one ``delay_many()``, and so are those of calls
+with options.
 
 The rule consists of allow-lists. A task that uses a newly added option therefore takes the full path until someone
 adds that option here.
@@ -24,7 +25,6 @@ from celeriac._client.lanes import with_lane
 from celeriac._client.protocols import AppLike
 from celeriac._client.resolved import ResolvedOptions, TemplatesByKey
 from celeriac._core.limits.keys import argument_values
-from celeriac._core.model.calls.call import Call
 from celeriac._core.model.calls.options import PLAIN_FIELDS
 from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import EncodeError
@@ -39,6 +39,15 @@ _CONSTANT_OPTIONS = frozenset(
     {"serializer", "queue", "exchange", "routing_key", "delivery_mode", "priority", "time_limit", "soft_time_limit"}
 )
 """The default options of a call that have the same effect on every message."""
+TEMPLATE_OPTIONS = (_CONSTANT_OPTIONS - {"serializer"}) | {
+    "countdown",
+    "eta",
+    "expires",
+    "ignore_result",
+    "fair_key",
+    "order_key",
+}
+"""The options of ``delay_many()`` that a template can hold."""
 _FOR_WORKERS = PLAIN_FIELDS | {"batch", "member", "is_atomic", "stats_by"}
 """The fields of `TaskPolicy` that add nothing to a message. Any other must have its default, or be in `_BY_KEY`."""
 
@@ -48,6 +57,8 @@ _KEY_TYPES = frozenset({str, int, type(None)})
 """The types whose equal values are sure to be the same key."""
 _KEYS_MAX = 1000
 """The most keys that are remembered for one task. Keys such as an order's id never return."""
+
+_NO_OPTIONS: Mapping[str, Any] = {}
 
 _other_options = attrgetter(*(name for name in TaskPolicy.__struct_fields__ if name not in _FOR_WORKERS | _BY_KEY))
 _DEFAULTS = _other_options(TaskPolicy(""))
@@ -64,7 +75,7 @@ def with_template(app: AppLike, resolved: ResolvedOptions) -> ResolvedOptions:
         return resolved
 
     try:
-        call = _sample_call(resolved, (), {}, parent=None)
+        call = prepare(defaults, (), {}, _NO_OPTIONS, parent=None, now=0.0, new_id=str)  # its id is empty
         template = MessageTemplate(call, allows_stubs=resolved.allows_stubs)
     except (TypeError, ValueError, EncodeError):  # `make_call` raises it, unless a call's own option replaces the value
         return resolved
@@ -85,11 +96,12 @@ def find_template(
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     parent: Context | None = None,
+    options: Mapping[str, Any] = _NO_OPTIONS,
 ) -> MessageTemplate | None:
     """Return the template for the keys of a call, or None if it has to pass `make_call`. Raises as `with_lane` does.
 
-    `known` has the templates so far, which must have the same `parent`. Making one costs more than it saves one call,
-    so keys get theirs when they come a second time.
+    `known` has the templates so far, which must have the same `parent` and `options`. Making one costs more than it
+    saves one call, so keys get theirs when they come a second time.
     """
     try:
         key = tuple(argument_values(resolved.key_arguments, args, kwargs))
@@ -103,20 +115,20 @@ def find_template(
         is_repeated = key in known
         if len(known) >= _KEYS_MAX:
             known.clear()
-        template = known[key] = _make_template(app, resolved, args, kwargs, parent) if is_repeated else None
+        template = known[key] = _make_template(app, resolved, args, kwargs, parent, options) if is_repeated else None
     return template
 
 
 @shielded  # as in `make_call`
 def _make_template(
-    app: AppLike, resolved: ResolvedOptions, args: Sequence[Any], kwargs: Mapping[str, Any], parent: Context | None
+    app: AppLike,
+    resolved: ResolvedOptions,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    parent: Context | None,
+    options: Mapping[str, Any],
 ) -> MessageTemplate:
-    call = with_lane(app, resolved.policy, _sample_call(resolved, args, kwargs, parent), {}, is_sent=True)
+    clock = app._celeriac.times
+    call = prepare(resolved.send, args, kwargs, clock.placed(options), parent, clock.wall(), new_id=str)
+    call = with_lane(app, resolved.policy, call, options, is_sent=True)
     return MessageTemplate(call, allows_stubs=resolved.allows_stubs)
-
-
-def _sample_call(
-    resolved: ResolvedOptions, args: Sequence[Any], kwargs: Mapping[str, Any], parent: Context | None
-) -> Call:
-    """Return a call without options. Its id is empty."""
-    return prepare(resolved.send, args, kwargs, {}, parent, now=0.0, new_id=str)

@@ -39,6 +39,7 @@ assert_type(app.send_task("any"), AsyncResult[Any])
 assert_type(app.AsyncResult("id"), AsyncResult[Any])
 assert_type(add.delay_many([(1,), (1, 2)]), list[AsyncResult[int]])
 assert_type(add.delay_many(kwargs=[{"x": 1}]), list[AsyncResult[int]])
+assert_type(add.delay_many([(1,)], priority="high", countdown=5, link=add.s()), list[AsyncResult[int]])
 with app.batch():
     add.delay(1)
 
@@ -51,6 +52,9 @@ add.delay(1, z=2)  # E: [call-arg]
 add.delay(1, y=None)  # E: [arg-type]
 add.delay_many([1, 2])  # E: [list-item]
 add.delay_many([{"x": 1}])  # E: [list-item]
+add.delay_many([(1,)], task_id="one")  # E: [call-arg]
+add.delay_many([(1,)], y=2)  # E: [call-arg]
+add.delay_many([(1,)], eta="soon")  # E: [arg-type]
 add("x")  # E: [arg-type]
 add()  # E: [call-arg]
 named.delay(1)  # E: [arg-type]
@@ -64,3 +68,9 @@ add.dealy(1)  # E: [attr-defined]
 app.send_task(add)  # E: [arg-type]
 app.send_task("any", {"x": 1})  # E: [arg-type]
 app.AsyncResult(5)  # E: [arg-type]
+
+
+async def send_many() -> None:
+    assert_type(await add.adelay_many([(1,)], priority="high", expires=60), list[AsyncResult[int]])
+    await add.adelay_many([(1,)], task_id="one")  # E: [call-arg]
+    await add.adelay_many([(1,)], countdown="soon")  # E: [arg-type]

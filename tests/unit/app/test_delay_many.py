@@ -6,6 +6,8 @@ import asyncio
 import json
 import sqlite3
 from contextlib import closing
+from datetime import datetime, timedelta, timezone
+from functools import partial
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -404,3 +406,148 @@ def test_a_body_over_the_limit_is_refused_also_from_the_template(app):
 
     with pytest.raises(EncodeError, match=r"the arguments of ship are \d+ bytes .* task_body_bytes_max"):
         app.task(ship, name="ship").delay_many([("ann", "x" * 200)])
+
+
+# ---------------------------------------------------------------- options
+
+LATER = datetime(2090, 1, 15, 9, tzinfo=timezone.utc)
+OPTIONS = {
+    "priority": {"priority": "high"},
+    "eta": {"eta": LATER, "expires": LATER + timedelta(hours=1)},
+    "countdown": {"countdown": 60, "expires": timedelta(hours=1)},
+    "queue": {"queue": "other", "time_limit": 5, "soft_time_limit": 4},
+    "exchange": {"exchange": "celery", "routing_key": "celery", "delivery_mode": 1, "countdown": 1},
+    "unset": {"priority": None, "queue": None, "expires": None, "ignore_result": None},
+    "ignored": {"ignore_result": True},
+    "not ignored": {"ignore_result": False},
+    "fair_key": {"fair_key": {"tenant": "ann"}},
+    "order_key": {"order_key": "invoice"},
+    "no template": {"headers": {"id": "own", "trace": 7}, "shadow": "shown", "serializer": "pickle"},
+}
+
+
+def made_or_refused(sandbox, send):
+    """Return all that a send has made, with its exact times, or else its error."""
+    first = len(sandbox.sent)
+    try:
+        results = send()
+    except (TypeError, ValueError) as error:
+        return repr(error), sandbox.sent[first:]
+
+    sent = sandbox.sent[first:]
+    times = [(each.countdown, each.expires) for each in sent], [result.destination for result in results]
+    return described(results, [each.message for each in sent]), times
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("feature", sorted(FEATURES.keys() - {"delay"}))
+def test_with_options_each_call_is_that_of_apply_async_in_a_batch(app, feature):
+    task_options, settings = FEATURES[feature]
+    app.conf.update(settings, accept_content=["json", "pickle"])
+    task = app.task(ship, name="ship", **task_options)
+    args, kwargs = ARGS * 2, KWARGS * 2
+
+    def one_by_one(options):
+        with app.batch():
+            return [task.apply_async(*call, **options) for call in zip(args, kwargs, strict=True)]
+
+    with Sandbox(app, now=LATER - timedelta(days=1)) as sandbox:
+        for name, options in OPTIONS.items():
+            expected = made_or_refused(sandbox, partial(one_by_one, options))
+            for send in (blocking, awaited):
+                assert made_or_refused(sandbox, partial(send, task, args, kwargs, **options)) == expected, name
+
+
+def test_the_options_of_one_send_do_not_reach_the_next(app):
+    task = app.task(ship, fair_by="tenant")
+    with Sandbox(app) as sandbox:
+        for options in ({}, {"priority": 3}, {}):
+            task.delay_many([("ann", 1)] * 3, **options)
+
+    assert [each.message.priority for each in sandbox.sent] == [None] * 3 + [3] * 3 + [None] * 3
+
+
+@both_forms
+def test_an_option_and_an_argument_may_have_one_name(app, send):
+    task = app.task(name="ticket")(lambda priority, eta=None: None)
+    with Sandbox(app) as sandbox:
+        send(task, kwargs=[{"priority": "urgent"}] * 3, priority=3, countdown=5)
+        sandbox.assert_sent(task, (), {"priority": "urgent"}, priority=3, countdown=5, times=3)
+
+
+def test_a_countdown_counts_from_when_its_call_is_read(app):
+    def slowly():
+        for _ in range(3):
+            yield from [("ann", 1)] * 3
+            sandbox.clock.move_to(sandbox.clock.monotonic() + 10)
+
+    with Sandbox(app, now=LATER) as sandbox:
+        app.task(ship).delay_many(slowly(), countdown=60)
+
+    assert [each.message.eta_at - LATER.timestamp() for each in sandbox.sent] == [60] * 3 + [70] * 3 + [80] * 3
+
+
+def test_an_eta_from_the_real_clock_is_translated_in_a_sandbox(app):
+    with Sandbox(app) as sandbox:
+        sandbox.advance("1 day")
+        app.task(ship).delay_many([("ann", 1)] * 3, eta=app.now() + timedelta(hours=1))
+
+    assert [each.countdown for each in sandbox.sent] == pytest.approx([3600] * 3, abs=60)
+
+
+def test_with_options_the_calls_of_a_task_are_its_children(app):
+    child = app.task(name="child", bind=True)(lambda self: self.request.parent_id)
+    parent = app.task(name="parent")(lambda: len(child.delay_many([()] * 3, countdown=5)))
+    with Sandbox(app):
+        result = parent.delay()
+        assert result.get() == 3
+        assert [one.get() for one in result.children] == [result.id] * 3
+
+
+@both_forms
+def test_with_options_eager_calls_run_at_once(app, send):
+    app.conf.task_always_eager = True
+    assert [result.get() for result in send(app.task(ship), [("ann", 1)] * 3, priority=3)] == [["ann", 1, ""]] * 3
+
+
+@both_forms
+@pytest.mark.parametrize(
+    ("options", "error", "text"),
+    [
+        ({"task_id": "one"}, TypeError, r"task_id identifies one call; .*app\.batch\(\)"),
+        ({"MessageDeduplicationId": "one"}, TypeError, "MessageDeduplicationId identifies one call"),
+        ({"note": "rush"}, TypeError, "note is not an option of a call. The task's arguments go into args and kwargs"),
+        ({"priorty": 3}, TypeError, "did you mean 'priority'"),
+        ({"eta": LATER.replace(tzinfo=None)}, ValueError, "has no time zone"),
+        ({"countdown": "soon"}, TypeError, "not a number of seconds"),
+        ({"countdown": 5}, TypeError, "missing a required argument: 'order'"),
+    ],
+)
+def test_a_mistake_in_an_option_or_beside_one_sends_nothing(app, peek, send, options, error, text):
+    with pytest.raises(error, match=text):
+        send(app.task(ship), [("ann", 1)] * 3 + [("bob",)], **options)
+
+    assert peek(app) == []
+
+
+@both_forms
+def test_options_are_refused_if_delay_is_overridden(app, peek, send):
+    calls = iter([("ann", 1)])
+    with pytest.raises(TypeError, match=r"override of delay; .*app\.batch\(\)"):
+        send(app.task(ship, base=OwnDelay, unique_for=60), calls, priority=3)
+
+    assert (peek(app), list(calls)) == ([], [("ann", 1)])
+
+
+@both_forms
+@pytest.mark.parametrize("commits", [True, False])
+def test_the_option_transaction_sends_the_calls_at_its_commit(app, send, commits):
+    sqlalchemy = pytest.importorskip("sqlalchemy")
+    engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
+    with Sandbox(app) as sandbox, engine.connect() as connection:
+        connection.begin()
+        send(app.task(ship), [("ann", 1)] * 3, transaction=connection, priority=3)
+        assert sandbox.sent == []
+
+        (connection.commit if commits else connection.rollback)()
+        assert [each.message.priority for each in sandbox.sent] == [3] * 3 * commits

@@ -41,6 +41,9 @@ class MessageTemplate:
         self._sample = encode_call(
             replace(self._call, id=_PLACEHOLDER, argsrepr=_PLACEHOLDER, kwargsrepr=_PLACEHOLDER), JSON
         )
+        self.eta_at = self._sample.eta_at
+        """When each of its messages is due, or None if that is at once."""
+
         # The id stands in the header `id` and, if the call starts a workflow, in `root_id`. The two texts follow.
         *self._around_id, self._between_texts, self._end = self._sample.headers.split(_encode(_PLACEHOLDER))
 

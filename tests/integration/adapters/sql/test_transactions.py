@@ -177,6 +177,8 @@ def test_every_awaited_send_joins_an_asynchronous_transaction(postgres_server, m
             await add.adelay_many([(1, 1)])
             await once.adelay_many([()])
         await once.aapply_async(transaction=transaction)
+        await add.adelay_many([(1, 1)] * 3, transaction=transaction, priority=1)
+        await once.adelay_many([()], transaction=transaction)
 
     async def test():
         engine = create_async_engine(postgres_server.root.replace("://", f"+{driver}://"), poolclass=sa.NullPool)
@@ -188,7 +190,7 @@ def test_every_awaited_send_joins_an_asynchronous_transaction(postgres_server, m
             assert queued(app) == []
             await transaction.commit()
             await transaction.close()
-            assert app._celeriac.producer.broker().admin.purge("celery") == 8
+            assert app._celeriac.producer.broker().admin.purge("celery") == 12
 
     asyncio.run(test())
 

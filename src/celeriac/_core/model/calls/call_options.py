@@ -68,6 +68,15 @@ class ApplyOptions(_CommonOptions, total=False):
     eta: datetime | None
 
 
+class ManyOptions(ApplyOptions, total=False):
+    """The options of `Task.delay_many`."""
+
+    producer: Any
+    link: Any
+    link_error: Any
+    shadow: str | None
+
+
 class RetryOptions(_CommonOptions, total=False):
     """The keyword-only options of `Task.retry`."""
 
