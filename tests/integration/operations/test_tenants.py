@@ -142,6 +142,33 @@ def test_a_pause_names_a_task_of_another_queue_only_if_a_call_of_it_waits_here(a
     assert "hook" in app.operations.queues.pause("celery", key="tenant=acme")
 
 
+@pytest.mark.parametrize("app", ["sqlite", "encrypted", "redis"], indirect=True)
+def test_the_command_checks_every_queue_before_it_pauses_a_key(app, capsys):
+    words = ["queues", "pause", "slow", "celery", "--key", "rows=7"]
+    assert main(words, app=app) != 0
+    assert "a pause by rows would stop nothing in the queue celery" in capsys.readouterr().err
+    assert [app.operations.queues.paused_keys(queue) for queue in ("slow", "celery")] == [[], []]
+
+    assert main([*words, "--force"], app=app) == 0
+    assert [len(app.operations.queues.paused_keys(queue)) for queue in ("slow", "celery")] == [1, 1]
+    assert main(["queues", "pause", "--task", "export", "--force"], app=app) != 0
+
+    app.tasks["other"].apply_async([8], fair_key={"rows": 8}, countdown=3600)
+    assert main(["queues", "pause", "celery", "--key", "rows=8"], app=app) == 0
+
+
+@pytest.mark.parametrize("app", ["sqlite"], indirect=True)
+@pytest.mark.parametrize(("key", "text"), [("rows=7", "would stop nothing"), ("tenants=7", "did you mean 'tenant'?")])
+def test_the_console_pauses_a_key_that_stops_nothing_only_by_force(app, key, text):
+    with serving(console_app(app)) as client:
+        refused = client.post("/api/queues/pause", json={"queue": "celery", "key": key})
+        assert (refused.is_client_error, text in refused.text) == (True, True)
+        assert app.operations.queues.paused_keys("celery") == []
+
+        assert client.post("/api/queues/pause", json={"queue": "celery", "key": key, "force": True}).is_success
+        assert app.operations.queues.paused_keys("celery") == [key]
+
+
 def test_a_search_asks_the_lane_and_counts_the_calls_that_it_cannot_read(app, broker, capsys):
     own = send(app, "acme")
     send(app, "globex")

@@ -435,11 +435,20 @@ _pause_options = stacked(
 
 @queues.command(cls=CliCommand)
 @_pause_options
+@click.option("--force", is_flag=True, help="Pause KEY although that stops no known task, as before a deploy.")
 @click.pass_obj
 def pause(
-    invocation: Invocation, /, names: Sequence[str], key: str | None, tasks: Sequence[str], wants_json: bool
+    invocation: Invocation,
+    /,
+    names: Sequence[str],
+    key: str | None,
+    tasks: Sequence[str],
+    force: bool,
+    wants_json: bool,
 ) -> int:
     """Stop all workers consuming from QUEUE, or from one of its keys, until it is resumed. Running tasks continue."""
+    if force and key is None:
+        raise click.UsageError("--force applies only to --key")
     if tasks or not names:
         return _set_tasks_paused(invocation, tasks, names, key, is_paused=True, wants_json=wants_json)
 
@@ -449,11 +458,13 @@ def pause(
     for name in names:
         if _warn_if_unknown(operations, name) and name in load_tasks(app):
             raise click.UsageError(f"{name} is a task, not a queue; use `queues pause --task {name}`")
+        if key is not None and not force:
+            operations.queues.check_pause(name, key)
 
     for name in names:
         pauses = operations.queues.pauses(name)
         # `pause` returns the names of the tasks that the pause of a key does not stop.
-        for task in operations.queues.pause(name, key=key):
+        for task in operations.queues.pause(name, key=key, force=True):  # it is checked above
             click.echo(
                 f"Warning: the task {task} is not paused, because its calls do not wait by this key. "
                 "Pause their own key, or the task with --task.",

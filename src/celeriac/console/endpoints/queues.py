@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.errors import InvalidArgument, NotFound
 from celeriac._core.model.message import WaitingState
 from celeriac.console.as_data import task_to_dict
 from celeriac.console.bulk import BulkPage, answer_bulk
@@ -176,18 +176,24 @@ def _matching(
 
 
 @action("queues/pause", typed=["key"])
-def pause(cluster: Cluster, queue: Name, key: Name | None = None) -> dict[str, Any]:
+def pause(cluster: Cluster, queue: Name, key: Name | None = None, force: bool = False) -> dict[str, Any]:
     """Stop deliveries from a queue, or of one of its keys.
 
     `not_paused` names the tasks that the pause of a key does not stop, and a `warning` says if nothing waits under it.
-    A `note` counts the tasks of a paused queue that workers still hold.
+    A `note` counts the tasks of a paused queue that workers still hold. Without `force`, a key is refused if a name in
+    it is a typo, or if its pause would stop nothing.
     """
     operations = cluster.operations.queues
     operations.get(queue)  # refuses an unknown queue
-    warning = "" if key is None else operations.key_warning(queue, key)
+    try:
+        warning = "" if key is None else operations.key_warning(queue, key)
+    except NotFound as typo:
+        if not force:
+            raise
+        warning = typo.message
 
     before = operations.pauses(queue)
-    not_paused = operations.pause(queue, key=key)
+    not_paused = operations.pause(queue, key=key, force=force)
     has_changed = operations.pauses(queue) != before
     note = operations.pause_note(queue) if key is None else ""
     return {"has_changed": has_changed, "not_paused": not_paused, "note": note, "warning": warning}

@@ -112,6 +112,10 @@ class LaneSelection:
         stored = () if self._knows_all_names else lanes.largest_lanes(queue, _SEARCHED_MAX)
         return sorted(self._names.union(lane.name for lane in stored if self.has(lane.name)))
 
+    def has_calls(self, lanes: Lanes, queue: str) -> bool:
+        """Return whether a call waits for its turn in one of the selected lanes of a queue."""
+        return any(lanes.lane(queue, name) is not None for name in self.names_in(lanes, queue))
+
     def has(self, lane: str) -> bool:
         """Return whether a lane is selected."""
         return lane in self._names or (lane.startswith(LIMIT) and lane.endswith(self._endings))
@@ -176,7 +180,7 @@ def check_key_names(connections: Connections, text: str) -> None:
             raise NotFound("key", f"no task has a key named {name!r}{hint}")
 
 
-def _lane_key_names(policy: TaskPolicy) -> Sequence[str]:
+def lane_key_names(policy: TaskPolicy) -> Sequence[str]:
     """Return the parameters by which the calls of a task are put into lanes."""
     return key_names(policy) if policy.lane is None else policy.lane.names
 
@@ -192,11 +196,11 @@ def tasks_outside(
     found = []
     for name, task in connections.app._celeriac.load_tasks().items():
         policy = task._celeriac.policy
-        if not key or key.keys() == set(_lane_key_names(policy)):
+        if not key or key.keys() == set(lane_key_names(policy)):
             continue
-        is_declared = key.keys() <= set(key_names(policy))
-        is_taken = key.keys() <= task._celeriac.argument_names.parameters.keys()
-        if not (is_declared or is_taken):
+        nested = () if policy.lane is None else [argument.name for argument in policy.lane.then_by]
+        taken = {*key_names(policy), *nested, *task._celeriac.argument_names.parameters}
+        if not taken.issuperset(key):
             continue
         if name in waiting_tasks or task._celeriac.usual_queue() in {None, queue}:
             found.append(name)
@@ -208,7 +212,7 @@ def key_of_lane(connections: Connections, lane: str, message: Message) -> str:
     task = connections.app._celeriac.load_tasks().get(message.task)
     if task is None:
         return lane
-    names = _lane_key_names(task._celeriac.policy)
+    names = lane_key_names(task._celeriac.policy)
     head = head_of(message)
     arguments = connections.search(None).arguments(message.task, head.argsrepr, head.kwargsrepr)
     text = " ".join(search_word(name, arguments.get(name, "")) for name in names)

@@ -196,9 +196,12 @@ function pausedKeys(page, paused) {
   ];
   const pause = formAction(page, "Pause a key", {
     title: "Pause a key in this queue",
-    fields: () => [["Key of fair_by, ordered_by or a limit", h("input", { name: "key", placeholder: "tenant=acme", required: true })]],
+    fields: () => [
+      ["Key of fair_by, ordered_by or a limit", h("input", { name: "key", placeholder: "tenant=acme", required: true })],
+      h("label.choice", h("input", { name: "force", type: "checkbox" }), "Force it, for a task that is not deployed yet"),
+    ],
     path: "queues/pause",
-    body: ({ key }) => ({ queue: page.params.queue, key }),
+    body: ({ key, force }) => ({ queue: page.params.queue, key, force: Boolean(force) }),
     done: pausedKeyText,
   });
   return card("Paused keys", paused.length ? table(columns, paused, (key) => key) : h("p.note", "None."), pause);
