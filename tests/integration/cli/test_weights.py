@@ -137,3 +137,12 @@ def test_why_names_a_permit_that_a_durable_task_keeps_while_its_step_waits(app):
         assert f"(1 at a time), of which the durable task {sync.name}[{first.id}] keeps a permit until it ends" in why(
             app, second
         )
+
+
+def test_a_key_under_which_nothing_waits_is_reported_with_the_nearest(app, run):
+    app.tasks["index"].delay("acme")
+
+    assert "waits" not in run("weights set tenant=acme 3") + run("weights clear tenant=acmee")
+    assert "No task waits under that key now; did you mean 'tenant=acme'?" in run("weights set tenant=acmee 3")
+    for key in ("tenant==acme", "tenant_id=acme"):
+        assert run(f"weights set {key} 3").count("did you mean 'tenant=acme'?") == 1

@@ -363,9 +363,10 @@ def test_a_name_that_nothing_has_is_reported_with_the_nearest(app, console, caps
 
 def test_a_weight_is_set_and_logged_without_a_secret_key(app, console, caplog):
     caplog.set_level("INFO", "celeriac.console")
+    app.tasks["export"].delay("acme")
     assert post(console, "queues/set-weight", key=" tenant=acme ", weight=" 3 ") == {"has_changed": True, "warning": ""}
     assert not post(console, "queues/set-weight", key="tenant=acme", weight=3)["has_changed"]
-    post(console, "queues/set-weight", key=f"api_token={SECRET}", weight=5)
+    assert SECRET not in post(console, "queues/set-weight", key=f"api_token={SECRET}", weight=5)["warning"]
 
     listed = console.get("queues/weights")
     hidden, shown = listed.json()["weights"]
@@ -375,6 +376,11 @@ def test_a_weight_is_set_and_logged_without_a_secret_key(app, console, caplog):
 
     assert post(console, "queues/set-weight", key=hidden["key"], weight=1)["has_changed"]
     assert app.operations.queues.weights() == {"tenant=acme": 3}
+
+
+def test_a_weight_under_whose_key_nothing_waits_is_reported_with_the_nearest(app, console):
+    app.tasks["export"].delay("acme")
+    assert post(console, "queues/set-weight", key="tenant=acmee", weight=3)["warning"].endswith("'tenant=acme'?")
 
 
 def test_an_event_answers_only_the_wait_that_its_form_has_shown(app, console, worker):

@@ -91,3 +91,8 @@ def _change(invocation: Invocation, key: str, weight: int) -> None:
         click.echo(
             escape_controls(f"The weight of {operations.tasks.shown_words(key)} is now {weight}; it was {before}.")
         )
+
+    # Commands do not show a `NoEffectWarning`, such as that of `set_weight`.
+    if weight > 1 and (doubt := operations.queues.weight_warning(key) or operations.queues.weight_note(key)):
+        ending = "" if doubt.endswith("?") else "."
+        notice(invocation, escape_controls(f"{doubt[0].upper()}{doubt[1:]}{ending}"))

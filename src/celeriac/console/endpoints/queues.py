@@ -248,7 +248,7 @@ def weights(cluster: Cluster) -> dict[str, Any]:
 
 @action("queues/set-weight", typed=["key", "weight"])
 def set_weight(cluster: Cluster, key: Name, weight: int | Name) -> dict[str, Any]:
-    """Set the weight of a key of `fair_by`, where 1 clears it. A `warning` says if no task has such a key."""
+    """Set the weight of a key of `fair_by`, where 1 clears it. A `warning` says if no task has such a key, or none waits."""
     operations = cluster.operations.queues
     if not operations.has_weights():
         raise InvalidArgument("key", "this broker does not keep tasks by key, so it has no weights")
@@ -256,7 +256,8 @@ def set_weight(cluster: Cluster, key: Name, weight: int | Name) -> dict[str, Any
     number: Any = int(weight) if isinstance(weight, str) and weight.isdecimal() else weight  # `set_weight` checks it
     before = operations.weight(key)
     operations.set_weight(key, number)
-    return {"has_changed": number != before, "warning": operations.weight_warning(key) if number > 1 else ""}
+    warning = (operations.weight_warning(key) or operations.weight_note(key)) if number > 1 else ""
+    return {"has_changed": number != before, "warning": warning}
 
 
 @action("queues/purge")

@@ -48,6 +48,8 @@ UNREADABLE = (
     "values, the app cannot name them, or they are chunks of which only some items match."
 )
 """The warning about the tasks that a search cannot decide about."""
+SUGGESTED_KEYS_MAX = 100
+"""Among how many of the largest keys the nearest one is looked for."""
 _SEARCHED_MAX = 1000
 _MAP_CHARS_MAX = 1_000_000
 """The items of a map are searched if their text is no longer than this."""

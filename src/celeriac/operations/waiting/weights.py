@@ -12,7 +12,8 @@ from celeriac._core.model.errors import BackendError, ImproperlyConfigured, Inva
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.ports.lanes import LaneWeights
 from celeriac.operations.connections import Connections
-from celeriac.operations.waiting.selection import check_key_names, key_names, select_lanes
+from celeriac.operations.waiting.selection import check_key_names, select_lanes
+from celeriac.operations.waiting.weight_warnings import weight_warning
 
 _is_fair_lane = re.compile(rf"{FAIR}\S*:[0-9a-f]{{32}}").fullmatch
 
@@ -73,23 +74,6 @@ def _fair_lane(connections: Connections, key: object) -> tuple[str, str]:
     if lane is None:
         raise InvalidArgument("key", f"only a key of fair_by has a weight, such as tenant=acme, not {key[:100]!r}")
     return lane, selection.label
-
-
-def weight_warning(connections: Connections, key: str) -> str:
-    """Return a warning if the app has the parameters of a key only in other options, or as a part of a longer key of `fair_by`."""
-    names = set(select_lanes(connections, key).key)
-    policies = connections.policies()
-    rules = [policy.lane for policy in policies if policy.lane is not None and not policy.lane.is_ordered]
-
-    is_fair = any(names == set(rule.names) for rule in rules)
-    is_declared = any(names.intersection(key_names(policy)) for policy in policies)
-    is_nested = any(argument.name in names for rule in rules for argument in rule.then_by)
-    if (is_declared or is_nested) and not is_fair:
-        return (
-            f"no task has fair_by with exactly {', '.join(sorted(names))}, so that weight applies only to calls with "
-            "such a fair_key; give the whole key of fair_by"
-        )
-    return ""
 
 
 def _open(connections: Connections) -> AtomicKvStore:
