@@ -8,24 +8,21 @@ options allow one (`celeriac._client.plain_calls`).
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
 from celeriac._client.calls import calling_request
 from celeriac._client.plain_calls import TEMPLATE_OPTIONS, find_template
+from celeriac._client.protocols import TaskLike
 from celeriac._client.resolved import TemplatesByKey
 from celeriac._core.model.calls.call_options import ManyOptions
 from celeriac._core.model.calls.options import CALL_OPTIONS
 from celeriac._core.model.runs.context import peek_run
 from celeriac._core.rules.options import did_you_mean
+from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac.app.sending import publish_plain, publish_plain_child
-
-if TYPE_CHECKING:
-    from celeriac.app.task import TaskBase
-    from celeriac.result import AsyncResult
-
-R = TypeVar("R")
+from celeriac.result import AsyncResult
 
 _KNOWN = CALL_OPTIONS | ManyOptions.__optional_keys__
 _OF_ONE_CALL = ("task_id", "MessageDeduplicationId")
@@ -52,16 +49,16 @@ def check_many_options(task: str, options: Mapping[str, Any], *, has_own_delay: 
 
 
 def send_with_options(
-    task: TaskBase[Any, Any, R],
+    task: TaskLike,
     calls: Iterable[tuple[tuple[Any, ...], dict[str, Any]]],
     options: Mapping[str, Any],
+    check: ArgumentCheck | None,
     *,
     only_publishes: bool,
-) -> list[AsyncResult[R]]:
+) -> list[AsyncResult[Any]]:
     """Send calls inside an open batch. `only_publishes` says that no override, mock or signal has to see each."""
     app = task.app
-    internals = task._celeriac
-    resolved = internals.resolved()
+    resolved = task._celeriac.resolved()
     has_templates = resolved.template is not None or resolved.templates_by_key is not None
     if not (only_publishes and has_templates and TEMPLATE_OPTIONS.issuperset(options)):
         return [task.apply_async(args, kwargs, **options) for args, kwargs in calls]
@@ -70,7 +67,6 @@ def send_with_options(
         resolved = replace(resolved, policy=replace(resolved.policy, ignore_result=ignore_result))
     parent = calling_request()
     publish = publish_plain if peek_run() is None else publish_plain_child
-    check = internals.check_arguments if internals.checks_arguments else None
 
     results = []
     by_key: TemplatesByKey = {}
