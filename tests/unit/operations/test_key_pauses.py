@@ -92,3 +92,20 @@ def test_a_key_that_no_task_takes_and_the_name_of_a_lane_are_paused(app, queues)
 
     assert [queues.pause("celery", key=key) for key in keys] == [[], []]
     assert queues.paused_keys("celery") == keys
+
+
+@pytest.mark.parametrize("by", [(), "tenant"])
+def test_a_pause_of_a_tenant_covers_the_lane_of_its_gate_before_that_has_a_call(by):
+    with Celeriac("gates", broker="memory://", set_as_current=False) as app, Sandbox(app) as sandbox:
+        mail = define(app, fair_by="tenant", limits=[Limit("provider", rate="1/s", by=by), DOMAIN])
+        lanes = app._celeriac.producer.broker().lanes
+        app.operations.queues.pause("celery", key="tenant=acme")
+        paused = set(lanes.paused_lanes("celery"))
+        app.operations.queues.resume("celery", key="tenant=acme")
+
+        mail.delay_many(("acme", 1, f"d{number}") for number in range(20))
+        sandbox.advance(1)
+
+        (gate,) = lanes.largest_lanes("celery", 10)
+        assert gate.name.startswith("limit:")
+        assert gate.name in paused

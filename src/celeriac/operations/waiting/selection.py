@@ -22,6 +22,7 @@ from celeriac._core.limits.lanes import (
     FAIR,
     LIMIT,
     ORDER,
+    gate_keys,
     is_lane_of,
     kept_lane,
     keyed_lane,
@@ -93,7 +94,8 @@ class LaneSelection:
         known = {**dict.fromkeys(parameters, ""), **key}
         # `own` is the lane of the task's limits. Its name is right only if the key has a value for each of their
         # parameters, and it is used only then. It is selected as a whole if the key has no other parameter.
-        own = limit_lane(policy.name, joint_digest(limit_keys(policy.limits, (), known)))
+        keys = limit_keys(policy.limits, (), known)
+        own = limit_lane(policy.name, joint_digest(keys))
         names = {own} if parameters and parameters == key.keys() else set()
 
         for fair in fair_lanes:
@@ -104,6 +106,8 @@ class LaneSelection:
                 names.add(lane_within(own, fair))
             elif policy.lane is not None:
                 self._knows_all_names = False
+                if (common_keys := gate_keys(policy, keys)) is not None:
+                    names.add(lane_within(limit_lane(policy.name, joint_digest(common_keys)), fair))
 
         self._names.update(names)
         if policy.is_durable and policy.limits.shared:
