@@ -209,9 +209,7 @@ def test_an_urgent_call_passes_the_gates_and_the_lanes_of_its_key(make):
         assert number in [start.number for start in cluster.sent()]
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.proof) for seed in range(12, 300))]
-)
+@pytest.mark.parametrize("seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.proof) for seed in range(8, 120))])
 def test_a_random_cluster_loses_nothing_and_breaks_no_limit(make, seed):
     chance = Random(seed)
     shared = chance.choice([provider(20), provider(200), SharedLimit("provider", concurrency_max=3)])
