@@ -27,12 +27,13 @@ MIGRATIONS = "celeriac._core.wire.migrations"
 FEATURE_WORDS = {
     "atomic": r"is_atomic|^atomic$|Atomic(Call|Control)",
     "batches": r"(?i)batching|batch_buffer|batch_item",
+    "bundles": r"(?i)bundle|^SLOT_(PROPERTY|BYTES)$|^NOTE_TASK$|^MemberEnded$",
     "durable": r"(?i)durable|journal|^COPY_(PROPERTY|BYTES)$",
     "equal_calls": r"(?i)debounce|^unique(ness|_for|_by)?$|compares_calls|SendStamp|^(STAMP|WAITING)_(PROPERTY|BYTES)$",
     "output": r"^output$|^Output|StreamEvent|eager_pages",
 }
 """Feature -> a pattern for the identifiers that belong to it."""
-LINES_BELOW_MAX = {"atomic": 33, "batches": 12, "durable": 145, "equal_calls": 59, "output": 16}
+LINES_BELOW_MAX = {"atomic": 33, "batches": 12, "bundles": 70, "durable": 145, "equal_calls": 59, "output": 16}
 """Feature -> the number of lines in the lower layers that use such an identifier.
 
 These are real rules, such as that the engine does not discard a revoked durable task, and a hook would only hide them.

@@ -10,6 +10,7 @@ of it is private: users reach a feature through the options and methods of a tas
 - `output/`: A running task reports custom states and a stream of values.
 - `atomic/`: The writes of a task to the broker's database are committed exactly once.
 - `batches/`: One call of a function processes the items of many messages.
+- `bundles/`: A named set of calls is counted, paused and cancelled together, and sends one task at its end.
 
 Conventions
 -----------
@@ -41,7 +42,7 @@ A module may import another feature only from an earlier line of this list:
 1. `durable/rules/` and `durable/journals/`.
 2. `output/`. The output of a durable task has to be kept as long as its journal.
 3. The rest of `durable/`, which renews that output.
-4. `equal_calls/` and `atomic/`, which do not import each other.
+4. `equal_calls/`, `atomic/` and `bundles/`, which do not import each other.
 
 `batches/` imports no other feature, and none imports it. The test of the import order has the exact list, as
 ``FEATURE_IMPORTS``.

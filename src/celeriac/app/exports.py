@@ -16,6 +16,8 @@ from celeriac._core.model.ids import new_id as uuid
 from celeriac._core.model.runs.context import detached
 from celeriac._core.model.stores.entities import Binding, Broadcast, Exchange, Queue
 from celeriac._core.runtime.patching import maybe_patch_concurrency
+from celeriac._features.bundles.handle import Bundle
+from celeriac._features.bundles.ledger import BundleCounts
 from celeriac._features.output import emit
 from celeriac.app import Celeriac, Celery
 from celeriac.app.decorators import shared_batch_task, shared_task
@@ -34,6 +36,8 @@ __all__ = [
     "AsyncResult",
     "Binding",
     "Broadcast",
+    "Bundle",
+    "BundleCounts",
     "Celeriac",
     "Celery",
     "CoroutineTask",

@@ -17,11 +17,12 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime, timezone
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from msgspec import Struct, structs
 
@@ -88,7 +89,7 @@ def run_eagerly(
     if retries:
         call = structs.replace(call, retries=retries)
     session = _EagerSession(task.app, throw)
-    session.run([session.fields_of(call)])
+    session.start([session.fields_of(call)])
     session.raise_error()
     return EagerResult.of(session.metas[call.id], task.name, task.app, session.metas)
 
@@ -115,7 +116,7 @@ def run_all_eagerly(
     """
     session = _EagerSession(app, throw)
     session.counter.register_chords(headers)
-    session.run(messages)
+    session.start(messages)
     session.raise_error()
     return session.metas
 
@@ -164,6 +165,31 @@ def add_to_eager_chord(group_id: str) -> None:
     counter.add_header_task(group_id)
 
 
+class CallWatcher(Protocol):
+    """What follows the eager calls of a block with all their later steps, as a bundle does."""
+
+    def admit(self, call: RequestFields) -> RequestFields:
+        """Return a call of the block as it is going to run."""
+        ...
+
+    def count(self, call: RequestFields, state: str | None, follow_ups: Sequence[RequestFields]) -> None:
+        """Note a task that has run. It has no state if it has replaced itself."""
+        ...
+
+
+_watcher: ContextVar[CallWatcher | None] = ContextVar("celeriac_eager_watcher", default=None)
+
+
+@contextmanager
+def watching_calls(watcher: CallWatcher | None) -> Iterator[None]:
+    """Show a watcher the eager calls of a block, but not those that their tasks make."""
+    token = _watcher.set(watcher)
+    try:
+        yield
+    finally:
+        _watcher.reset(token)
+
+
 class _Step(Struct):
     """A step of a workflow on its way through an override of `apply`."""
 
@@ -194,6 +220,7 @@ class _EagerSession:
         self.tasks = app.tasks
         self.clock = _CLOCK
         self.counter = _counter.get() or _ChordCounter()
+        self._watcher = _watcher.get()
         self.environment = RunEnvironment(hostname=app._celeriac.producer.origin)
 
         self.accept = accepted_content(conf)
@@ -216,21 +243,37 @@ class _EagerSession:
             return message.request
         return decode_request(message, self.accept)
 
-    def run(self, messages: Sequence[Message | RequestFields]) -> None:
-        """Run the messages, and the messages that they produce, until none are left."""
+    def start(self, messages: Sequence[Message | RequestFields]) -> None:
+        """Run the first messages of the session, and all that follow."""
+        if self._watcher is None:
+            self.run(messages)
+            return
+        with watching_calls(None):
+            self.run(messages, unadmitted_count=len(messages))
+
+    def run(self, messages: Sequence[Message | RequestFields], unadmitted_count: int = 0) -> None:
+        """Run the messages, and those that they produce. The first `unadmitted_count` are new to the watcher."""
         waiting = deque(messages)
         token = _counter.set(self.counter)
         try:
             while waiting:
                 given = waiting.popleft()
                 fields = self._read(given) if isinstance(given, Message) else given
+                if unadmitted_count and self._watcher is not None:
+                    unadmitted_count -= 1
+                    fields = self._watcher.admit(fields)
                 task = self.app.tasks[fields.task]
 
                 # A call that comes as fields is that of `run_eagerly`, and has passed the override of `apply` already.
                 if isinstance(given, Message) and task._celeriac.resolved().own_apply:
-                    waiting.extend(self._pass_to_override(task, fields))
+                    follow_ups = self._pass_to_override(task, fields)
                 else:
-                    waiting.extend(self._run_task(task, fields))
+                    follow_ups = self._run_task(task, fields)
+                waiting.extend(follow_ups)
+
+                if self._watcher is not None:
+                    state = self.metas[fields.id].status if fields.id in self.metas else None
+                    self._watcher.count(fields, state, [*map(self._read, follow_ups)])
         finally:
             _counter.reset(token)
 

@@ -1,0 +1,41 @@
+"""Pausing a bundle, which puts the name of its lane among the paused tasks."""
+
+from __future__ import annotations
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.limits.table import LimitTable
+from celeriac._core.model.marks.bundles import BUNDLE_LANE
+from celeriac._features.bundles.ledger import Root
+
+
+def is_paused(app: AppLike, root: Root) -> bool:
+    """Return whether a bundle is paused. Raises the errors of the state store."""
+    return BUNDLE_LANE + root.id in _table(app).paused_tasks()
+
+
+def set_paused(app: AppLike, root: Root, *, is_paused: bool) -> None:
+    """Pause or resume a bundle, and tell the workers without waiting for them. Raises the errors of both stores."""
+    _table(app).set_paused(BUNDLE_LANE + root.id, is_paused=is_paused)
+    _tell_workers(app)
+
+
+def end_pause(app: AppLike, root: Root) -> None:
+    """Resume a bundle that was cancelled or has ended, if it is paused, so that no pause is left behind."""
+    if is_paused(app, root):
+        set_paused(app, root, is_paused=False)
+
+
+def _table(app: AppLike) -> LimitTable:
+    return LimitTable(app._celeriac.state_store.open("a bundle"))
+
+
+def _tell_workers(app: AppLike) -> None:
+    from celeriac._client.control import make_control_channel  # few programs use remote control
+    from celeriac._core.control.client import send_request
+    from celeriac._core.control.messages import Request
+
+    producer = app._celeriac.producer
+    bus = producer.broker().bus
+    if bus is not None and app.conf["worker_enable_remote_control"]:
+        with producer.at_once():
+            send_request(make_control_channel(app, bus), Request("read_pauses", {}))
