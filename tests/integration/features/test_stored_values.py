@@ -52,6 +52,7 @@ VERDICTS = {
     "encrypted, and valid under any key of the family": {"digest-secret:"},
     "can drop, delay or repeat a call": {
         *("beat-started:", "id-seed", "identity:", "limit:", "migrate:", "operations:", "paused-tasks", "scope:"),
+        "bundle-page:",
         "debounce-call:",
         "pending-changes:",
         "replacement-active:",

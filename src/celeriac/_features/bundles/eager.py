@@ -34,8 +34,8 @@ class _Calls:
         self.is_paused = False
         self.block_count = 0
         """The number of blocks that are under way. An inner one is that of one of its own calls."""
-        self.values: dict[str, int] = {}
-        """By task id, the values of the slots."""
+        self.values: dict[tuple[str, bool], int] = {}
+        """The values of the slots, by the task id and whether a group follows."""
 
     def admit(self, call: RequestFields) -> RequestFields:
         """Put a new call into the bundle's scope, which its later steps inherit."""
@@ -46,7 +46,10 @@ class _Calls:
         heir_count = sum(map(self._is_member, follow_ups))
         if not self._is_member(call) or heir_count == 1:
             return
-        self.values[call.id] = SUCCEEDED if heir_count or state is None else value_of(state)
+
+        # The last task of a replacement has the id of the replaced one, which counts too if a group has replaced it.
+        key = (call.id, bool(heir_count))
+        self.values[key] = SUCCEEDED if heir_count or state is None else value_of(state)
 
     def _is_member(self, call: RequestFields) -> bool:
         return self.root.id in decode_scope(call.cancel_scope).ancestors

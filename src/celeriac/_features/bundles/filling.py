@@ -188,7 +188,7 @@ class Filling(Batch):
         # If one of the bundle's own calls dies here, it runs again, and keeps the bundle from ending meanwhile.
         is_recorded_by_task = self._is_own_call and not self.sender.is_in_transaction()
         if closes or (calls and not is_recorded_by_task):
-            note = Note(name, self._root.id, slots.start, len(slots), closes=closes and are_notes_ordered(app))
+            note = Note(name, self._root.id, slots.start, len(slots), closes=closes and not self._closes_apart())
             sent.append(make_note(app, self._root, note))
 
         # SQLAlchemy tells nobody that a connection has committed, so there only the note makes the writes.
@@ -211,11 +211,13 @@ class Filling(Batch):
         if not closes:
             return
 
-        # Without an order among notes, one that closes could overtake the calls of its own sender. It is therefore sent
-        # only now that all of them are recorded.
-        if not are_notes_ordered(self._app):
+        if self._closes_apart():
             send_note(self._app, root, Note(self._ledger.name, root.id, closes=True))
         self._ledger.close()
+
+    def _closes_apart(self) -> bool:
+        """Return whether the note that closes is sent only after the calls are recorded, because it could overtake them."""
+        return not are_notes_ordered(self._app) and self.transaction is None
 
     @staticmethod
     def takes(task: str) -> bool:

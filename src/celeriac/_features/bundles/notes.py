@@ -54,7 +54,7 @@ class NoteResult(Struct, frozen=True):
 
 def are_notes_ordered(app: AppLike) -> bool:
     """Return whether the notes of a bundle run one at a time, in the order in which they were published."""
-    return app._celeriac.producer.facts().is_movable
+    return app._celeriac.producer.facts().lanes == "ordered"
 
 
 def make_note(app: AppLike, root: Root, note: Note) -> Message:
