@@ -243,7 +243,10 @@ class DjangoBackend(SqlBackend):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.alias = _alias_of(url)
         super().__init__(*_translate(url, options, is_backend=True))
-        self.kv = _DjangoKv(self._expiring, self.database.family, self._channels)
+        kv = _DjangoKv(self._expiring, self.database.family, self._channels)
+        if self.database.family == SQLITE and not is_testing():  # in a test, every read joins the transaction
+            kv.sqlite_alias = self.alias
+        self.kv = kv
         self.make_broker = broker_factory("django", url, options)
         self.facts = replace(self.facts, store_id=f"django+{self.facts.store_id}")
         if is_testing():
@@ -256,17 +259,41 @@ class DjangoBackend(SqlBackend):
 
 
 class _DjangoKv(SqlKv):
-    """Keys that may be written in the caller's transaction."""
+    """Keys that may be written in the caller's transaction.
+
+    On SQLite each write joins that transaction, so a caller that has swapped a key has to read there too. Before that it
+    reads on our own connection, because SQLite refuses the first write of a transaction that has read older data.
+    """
+
+    sqlite_alias: str | None = None
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
         """Return the values of `keys`."""
+        if self.sqlite_alias is not None and _has_swapped(connections[self.sqlite_alias]):
+            with _setting(_joined_alias, self.sqlite_alias):
+                return super().get_many(keys)
         with _apart_if_shared(keys):
             return super().get_many(keys)
 
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
         """Replace the value of `key` if it is `old`, and return whether it was. `add_if_absent` calls this too."""
         with _apart_if_shared([key]):
-            return super().compare_and_set(key, old, new, ttl_s)
+            is_swapped = super().compare_and_set(key, old, new, ttl_s)
+
+        if is_swapped and self.sqlite_alias is not None:
+            connection = connections[self.sqlite_alias]
+            if connection.in_atomic_block and not _has_swapped(connection):
+                connection.on_commit(_swap_marker)
+        return is_swapped
+
+
+def _swap_marker() -> None:
+    """Do nothing. It is among the functions for a commit, which Django forgets exactly when the write ends or is undone."""
+
+
+def _has_swapped(connection: Any) -> bool:
+    """Return whether the open transaction of one of Django's connections has swapped a key."""
+    return any(entry[1] is _swap_marker for entry in connection.run_on_commit)
 
 
 def _apart_if_shared(keys: Sequence[str]) -> AbstractContextManager[None]:

@@ -6,7 +6,7 @@ from celeriac import chord, durable, group
 from celeriac._core.model.marks.bundles import NOTE_TASK
 from celeriac.exceptions import BackendRejected, Ignore, Reject
 from celeriac.operations import FailureFilter
-from support.campaigns import counts, logged_actions, mailer  # noqa: F401
+from support.campaigns import counts, logged_actions
 
 DAY_S = 86400
 

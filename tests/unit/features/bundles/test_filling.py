@@ -13,7 +13,7 @@ from celeriac import Celeriac, chord, durable, group
 from celeriac.exceptions import BrokerRejected, BundleClosed, EncodeError, ImproperlyConfigured
 from celeriac.operations import NotFound
 from celeriac.testing import Sandbox
-from support.campaigns import Mailer, counts, in_sandbox, logged_actions, mailer  # noqa: F401
+from support.campaigns import Mailer, counts, in_sandbox, logged_actions
 from support.signers import make_signer
 
 DAY_S = 86400

@@ -1,0 +1,1 @@
+"""Tests of custom states and streams with real workers."""
