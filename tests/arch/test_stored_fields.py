@@ -34,6 +34,7 @@ DECODED_GENERICALLY = {
     "celeriac.adapters.base.lasting": ("Lasting",),
     "celeriac.adapters.extra.kafka.progress": ("Span",),
     "celeriac.beat.store": ("EntryOrigin", "RunRecord", "StoredEntry"),
+    "celeriac._features.bundles.notes": ("Note",),
     "celeriac._features.equal_calls.leaders": ("LeaderRecord",),
     "celeriac._features.equal_calls.rules": ("KeyHistory", "Successor"),
     "celeriac._features.equal_calls.replacements": ("Replacement",),

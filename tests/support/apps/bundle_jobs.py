@@ -23,6 +23,13 @@ def send(value=None):
     append("sent", value)
 
 
+@app.task(bind=True, ignore_result=True)
+def send_twice(self):
+    append("sent", self.request.retries)
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+
+
 @app.task
 def fail():
     raise ValueError("no such address")
@@ -33,6 +40,21 @@ def hold(name):
     append("held", name)
     while not Path(f"{name}.go").exists():
         time.sleep(0.02)
+
+
+@app.task(acks_late=False)
+def hold_at_most_once(name):
+    hold(name)
+
+
+if os.environ.get("CELERY_BROKER_URL", "").startswith("postgres"):
+
+    @app.task(atomic=True)
+    def add_atomically(name, depth):
+        append("sent", depth)
+        if depth:
+            with app.bundle(name):
+                add_atomically.apply_async((name, depth - 1), countdown=0.2)
 
 
 @app.task

@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 
 from celeriac import Celeriac
+from celeriac.cli import main
 from support.campaigns import counts
 from support.databases import new_url
 from support.paths import APPS
@@ -149,11 +150,47 @@ def test_other_outcomes_are_committed_while_the_state_store_is_down(request, tmp
 
         server.stop()
         site.release("member")
-        # The second step is sent by the commit of the first.
-        site.send("send", "first", link=site.app.signature("bundle_jobs.send", ("second",), immutable=True))
-        eventually(lambda: site.lines("sent") == ['"first"', '"second"'], 30)
+        site.send("send_twice")  # its retry is sent by the commit of its first run
+        eventually(lambda: site.lines("sent") == ["0", "1"], 30)
         assert not site.lines("reports")
 
         server.start()
         assert final_reports(site) == [{**counts(succeeded=1), "sent": 2}], site.logs()
         assert site.lines("held") == ['"member"']
+
+
+@pytest.mark.clean_store("it moves the store")
+def test_a_bundle_ends_in_the_store_that_it_was_moved_to(tmp_path, redis_url):
+    old_url = f"sqlite:///{tmp_path}/old.db"
+    with open_site(tmp_path, old_url, old_url) as old:
+        with block(old):
+            old.send("send", "moved")
+        assert main(["migrate", old_url, redis_url], app=old.app) == 0
+
+    with open_site(tmp_path, redis_url, redis_url) as new:
+        assert new.app.bundle("campaign").counts() == counts(waiting=1)
+        new.start_worker("-c", "1")
+        assert final_reports(new) == [{**counts(succeeded=1), "sent": 1}]
+
+
+@pytest.mark.parametrize("store", ["sqlite"])
+def test_a_call_that_is_lost_with_its_worker_waits_until_the_bundle_is_cancelled(site):
+    with block(site) as bundle:
+        site.send("hold_at_most_once", "lost")
+    site.start_worker("-c", "1")
+    eventually(lambda: site.lines("held"))
+    site.kill_workers()
+
+    site.start_worker("-c", "1")
+    site.send("add_two", "first").get(30)
+    assert bundle.counts() == counts(waiting=1)
+    bundle.cancel()
+    assert [report["cancelled"] for report in final_reports(site)] == [1]
+
+
+@pytest.mark.parametrize("store", ["postgres"])
+def test_the_bundle_waits_for_the_calls_that_an_atomic_task_has_added(site):
+    with block(site):
+        site.send("add_atomically", "campaign", 3)
+    site.start_worker("-c", "1")
+    assert final_reports(site) == [{**counts(succeeded=4), "sent": 4}], site.logs()

@@ -31,6 +31,7 @@ CELERIAC_ONLY = frozenset(
         errors.BrokerMisconfigured,
         errors.BrokerRejected,
         errors.BrokerUnavailable,
+        errors.BundleClosed,
         errors.CallRefused,
         errors.CertificateExpired,
         errors.DiskFull,
