@@ -284,11 +284,13 @@ def test_calls_that_are_acknowledged_early_are_counted(mailer):
     assert mailer.reports == [counts(succeeded=1, failed=1)]
 
 
-def test_a_lost_page_keeps_the_bundle_from_ending_until_it_is_cancelled(mailer, caplog):
+@pytest.mark.parametrize("has_note_run", [True, False])
+def test_a_lost_page_keeps_the_bundle_from_ending_until_it_is_cancelled(mailer, caplog, has_note_run):
     with mailer.bundle() as bundle:
         mailer.send.apply_async(countdown=10)
         mailer.send.apply_async(countdown=DAY_S)
-    mailer.sandbox.drain()
+    if has_note_run:
+        mailer.sandbox.drain()
     store = mailer.app._celeriac.state_store.open("the test")
     store.delete_many(list(store.scan("bundle-page:")))
 

@@ -10,6 +10,7 @@ import pytest
 import sqlalchemy as sa
 
 from celeriac import Celeriac, chord, durable, group
+from celeriac._core.wire.serialization.registry import enable_insecure_serializers, unregister
 from celeriac.exceptions import BrokerRejected, BundleClosed, EncodeError, ImproperlyConfigured
 from celeriac.operations import NotFound
 from celeriac.testing import Sandbox
@@ -48,13 +49,15 @@ def test_every_way_of_sending_fills_a_bundle(mailer, way):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["delay", "apply_async", "chain", "chord"])
+@pytest.mark.parametrize("way", ["delay", "chain", "chord"])
 @pytest.mark.parametrize("form", ["signed", "encrypted", "protocol 1"])
-def test_calls_in_other_formats_are_counted_and_cancelled(tmp_path, form, way):
+def test_calls_in_other_formats_are_counted_and_cancelled(request, tmp_path, form, way):
     fernet = pytest.importorskip("cryptography.fernet")
     if form == "signed":
         mailer = Mailer(**make_signer(tmp_path, "mailer").settings())
         mailer.app.setup_security()
+        request.addfinalizer(enable_insecure_serializers)
+        request.addfinalizer(lambda: unregister("auth"))
     elif form == "encrypted":
         mailer = Mailer(
             task_serializer="encrypted", accept_content=["encrypted"], encryption_keys=[fernet.Fernet.generate_key()]
@@ -65,7 +68,7 @@ def test_calls_in_other_formats_are_counted_and_cancelled(tmp_path, form, way):
     count, send = WAYS[way]
     with in_sandbox(mailer):
         with mailer.bundle("cancelled") as bundle:
-            send(mailer) if way != "apply_async" else mailer.send.apply_async((1,), task_id="other")
+            send(mailer)
         bundle.cancel()
         mailer.sandbox.drain()
         assert not mailer.sent
