@@ -64,6 +64,8 @@ class WorkerRecord(Struct, frozen=True):
 
     Workers with the same name share one record, so this is what tells how many of them will answer a command.
     """
+    knows_bundles: bool = False
+    """Whether it counts and pauses the calls of bundles. An older worker runs them like any other."""
 
     @property
     def runs(self) -> dict[str, RunCounts]:

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, count
 
 from celeriac._core.limits.lanes import LIMIT
+from celeriac._core.model.marks.bundles import BUNDLE_LANE
 from celeriac._core.model.message import Message, PeekedMessage
 from celeriac._core.model.ports.broker import WorkTest
 from celeriac._core.wire.envelope import decode_envelope
@@ -116,5 +117,5 @@ def _ready_view(envelope: bytes, queue: str) -> PeekedMessage:
 
 
 def _stands_for_lane(head: Message) -> bool:
-    """Return whether nothing in a lane can run while the task of its first message is paused."""
-    return head.ordered or head.lane.startswith(LIMIT)
+    """Return whether nothing in a lane can run if its first message needs no worker."""
+    return head.ordered or head.lane.startswith((LIMIT, BUNDLE_LANE))

@@ -23,6 +23,7 @@ from celeriac._core.control.client import send_request
 from celeriac._core.control.messages import Request
 from celeriac._core.limits.table import LimitTable
 from celeriac._core.model.errors import CeleriacError, NotFound
+from celeriac._core.model.marks.bundles import paused_lane_of
 from celeriac._core.model.marks.cancel_scope import REVOKED_MAX, revocable_ids
 from celeriac._core.model.marks.durable import NOTIFY_TASK
 from celeriac._core.model.marks.equal_calls import read_stamp
@@ -308,5 +309,6 @@ class _Rules:
         return (
             message.queue in self._paused_queues
             or message.task in self._paused_tasks
+            or bool(paused_lane_of(message, self._paused_tasks))
             or message.lane in self._paused_lanes[message.queue]
         )

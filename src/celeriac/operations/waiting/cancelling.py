@@ -11,6 +11,7 @@ from collections import Counter
 from msgspec.structs import replace
 
 from celeriac._core.model.ids import created_at
+from celeriac._core.model.marks.bundles import NOTE_TASK
 from celeriac._core.model.message import Message
 from celeriac._core.monitoring.search import Match
 from celeriac._features.durable.journals.messages import without_spent_timers
@@ -48,7 +49,8 @@ class CancelWaiting(BulkAction):
         """Carry out one page. Its cursor has the time at which the action began, and the cursor of the broker."""
         until_at, queue_cursor = decode_cursor(cursor, tuple[float, str | None])
         page = self._backlog.scan(self._queue, self._matches.state, queue_cursor, PAGE_SIZE)
-        views = without_spent_timers(self._connections.app, page.messages)
+        calls = [view for view in page.messages if view.message.task != NOTE_TASK]
+        views = without_spent_timers(self._connections.app, calls)
         earlier = [view.message for view in views if (view.stored_at or created_at(view.message.id) or 0) <= until_at]
         matching, near_rows = self._compare([each for each in earlier if each.id not in self._bounds.unchecked])
 

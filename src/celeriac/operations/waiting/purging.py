@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from celeriac._core.limits.table import LimitTable
 from celeriac._core.model.errors import BackendError, ImproperlyConfigured
+from celeriac._core.model.marks.bundles import NOTE_TASK
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.runtime.batches import batched
@@ -126,12 +127,12 @@ class PurgeQueue(BulkAction):
             yield _Loss(message, effects, message.id in unsent_undos or bool(dependents.describe_undo(message)))
 
     def _messages(self) -> Iterator[Message]:
-        """Yield the messages of the queue. There are none if the broker cannot be searched."""
+        """Yield the messages that a purge deletes. There are none if the broker cannot be searched."""
         backlog = self._connections.broker().backlog
         cursor = None
         while backlog is not None:
             page = backlog.scan(self._queue, None, cursor, PAGE_SIZE)
-            yield from (view.message for view in page.messages)
+            yield from (view.message for view in page.messages if view.message.task != NOTE_TASK)
             if (cursor := page.cursor) is None:
                 return
 

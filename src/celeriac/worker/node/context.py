@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from celeriac._core.engine.events import Now
 from celeriac._core.engine.search import skipped_counts
 from celeriac._core.engine.state import EngineState
+from celeriac._core.model.marks.bundles import NOTE_TASK
 from celeriac._core.model.message import Delivery, Receipt
 from celeriac._core.model.ports import Backend, Broker, Clock
 from celeriac._core.model.runs.run import Runnable
@@ -63,7 +64,7 @@ class NodeContext:
         """The queue through which other threads pass events to the event loop, and wake it."""
         self.claimed_deliveries: dict[Receipt, Delivery] = {}
         """The deliveries whose leases the node renews."""
-        self.totals = dict.fromkeys(tasks, 0)
+        self.totals = {name: 0 for name in tasks if name != NOTE_TASK}
         """The number of finished jobs, by task name."""
         self.runs = RunCounter(self.totals)
         """The counts of recent runs, for this worker's entry in the list of workers."""
@@ -95,6 +96,7 @@ class NodeContext:
             periods=self.runs.latest(),
             outage=outage,
             release=self.config.release,
+            knows_bundles=True,
         )
 
     def _holdings(self) -> dict[str, Holding]:

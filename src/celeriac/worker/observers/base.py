@@ -1,7 +1,8 @@
 """The interface of a node's observers, and the list of them that the event loop calls.
 
 An observer is told what happens to the node and its tasks, and turns that into log lines, events, metrics or the
-history. The successes of plain jobs are reported in batches.
+history. The successes of plain jobs are reported in batches. Observers are told nothing about the notes of bundles
+(`NOTE_TASK`), which the user has not called.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from celeriac._core.engine.effects import FinalState, InterruptJob, SettleItem
 from celeriac._core.engine.events import Arrival, StopRequested
 from celeriac._core.engine.settle import SUPERSEDED_FINAL
 from celeriac._core.engine.state import InFlightJob
+from celeriac._core.model.marks.bundles import NOTE_TASK
 from celeriac._core.model.marks.durable import COPY_BYTES
 from celeriac._core.model.message import Delivery, Head, Requeue
 from celeriac._core.model.runs.run import DiscardReason
@@ -130,6 +132,10 @@ def _follows_runs(observer: NodeObserver) -> bool:
     return kind.on_started is not NodeObserver.on_started or kind.on_finished is not NodeObserver.on_finished
 
 
+def _is_note(job: InFlightJob | None) -> bool:
+    return job is not None and job.head.task == NOTE_TASK
+
+
 class Observers:
     """The observers of one node. It translates what the event loop sees into their calls.
 
@@ -186,7 +192,8 @@ class Observers:
         self.tell([observer.on_started for observer in self.watching], job, pid, at)
 
     def _report_end(self, head: Head, delivery: Delivery | None, final: FinalState) -> None:
-        self.tell([observer.on_ended for observer in self.watching], head, delivery, final)
+        if head.task != NOTE_TASK:
+            self.tell([observer.on_ended for observer in self.watching], head, delivery, final)
 
     def received(self, arrivals: Sequence[Arrival]) -> None:
         """Report the deliveries of a claim."""
@@ -201,7 +208,7 @@ class Observers:
             # A continuation is a message that resumes a durable task after a wait. It is not reported as received,
             # because one that is no longer needed may arrive after the task has ended.
             is_continuation = properties and COPY_BYTES in properties
-            if not is_continuation:
+            if not is_continuation and arrival.delivery.message.task != NOTE_TASK:
                 rows.append((arrival.delivery, head))
 
         for observer in self.watching:
@@ -239,7 +246,7 @@ class Observers:
         self._started.discard(job.seq)
 
         has_no_outcome = job.message_state == "lost" or job.phase == "confirming" or done.state == SKIPPED
-        if has_no_outcome:
+        if has_no_outcome or job.head.task == NOTE_TASK:
             return
 
         # A failure path succeeds if it finds that an atomic task had committed. That is reported as a real run.
@@ -289,6 +296,11 @@ class Observers:
         if self._started:
             self._started.difference_update([done.seq for done in frames])
 
+    def read(self, frames: Sequence[FromChild], in_flight: Mapping[int, InFlightJob]) -> None:
+        """Pass the frames of a child, other than the successes of plain jobs, to the observers that read frames."""
+        reported = [frame for frame in frames if not (type(frame) is DoneFrame and _is_note(in_flight.get(frame.seq)))]
+        self.tell([observer.on_frames for observer in self.reading], reported, in_flight)
+
     def maybe_discarded(self, job: InFlightJob, done: DoneFrame) -> None:
         """Report a job if it has ended without running."""
         if job.message_state == "lost" or type(done.verdict) is Requeue:
@@ -309,7 +321,7 @@ class Observers:
         self._discarded(task, final.discard_reason)
 
     def _discarded(self, task: str, reason: DiscardReason | None) -> None:
-        if reason is not None:
+        if reason is not None and task != NOTE_TASK:
             name = task if task in self._context.tasks else UNREGISTERED
             self.tell([observer.on_discarded for observer in (*self.watching, *self.reading)], name, reason)
 
@@ -320,6 +332,7 @@ class Observers:
     def settled(self, items: Sequence[SettleItem]) -> None:
         """Report settlements that are about to be committed, while the node still holds their deliveries."""
         deliveries = self._context.claimed_deliveries
+        items = [item for item in items if item.head is None or item.head.task != NOTE_TASK]
         rows = [(item, None if item.receipt is None else deliveries.get(item.receipt)) for item in items]
         for item, delivery in rows:
             if delivery is not None:
@@ -345,7 +358,7 @@ class Observers:
         jobs = [in_flight[seq] for seq in gone.running if seq in in_flight and seq not in finished]
 
         for job in jobs:
-            if job.is_failure_path or job.message_state == "lost":
+            if job.is_failure_path or job.message_state == "lost" or _is_note(job):
                 continue
 
             self._context.runs.add_unsuccessful(job, None)
@@ -376,5 +389,7 @@ class Observers:
         self.tell([observer.on_killed for observer in observers], job, pid, job.started_at, logs.get(seq, b""))
 
     def _job(self, child: int, seq: int) -> InFlightJob | None:
+        """Return a job of a child, unless it has left or is not reported."""
         known = self._context.state.children.get(child)
-        return None if known is None else known.in_flight.get(seq)
+        job = None if known is None else known.in_flight.get(seq)
+        return None if _is_note(job) else job

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
+from celeriac._core.model.marks.bundles import NOTE_TASK
 from celeriac._core.model.marks.durable import NOTIFY_TASK
 from celeriac._core.model.message import LANE_CHARS_MAX, Message, Priority
 from celeriac._core.model.workflows.chords import UNLOCK_TASK
@@ -16,7 +17,7 @@ BUILT_IN_PREFIXES = ("celery.", "celeriac.")
 """What the names of all built-in tasks begin with. Any other task is the user's."""
 ACCUMULATE_TASK = "celery.accumulate"
 CLEANUP_TASK = "celery.backend_cleanup"
-UNLISTED_TASKS = frozenset({NOTIFY_TASK, UNLOCK_TASK, ACCUMULATE_TASK})
+UNLISTED_TASKS = frozenset({NOTIFY_TASK, UNLOCK_TASK, ACCUMULATE_TASK, NOTE_TASK})
 """The tasks that only pass results on. The user has not called them, so lists and graphs leave them out."""
 MAP_TASKS = frozenset({"celery.map", "celery.starmap"})
 """The tasks that call another task for each of their items. A chunk is a starmap."""
