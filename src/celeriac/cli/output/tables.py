@@ -153,12 +153,15 @@ def show_keys(display: Display, keys: Iterable[QueueKey]) -> None:
     """Print the keys under which the tasks of a queue wait, such as ``tenant=acme``, each with its first task."""
     rows = table(("key", False), ("waiting", True), ("first task", False), ("state", False), ("id", False))
     for each in keys:
-        key = each.key if each.weight == 1 else f"{each.key} (weight {each.weight})"
+        name = each.key if each.bundle is None else f"bundle {each.bundle}"
+        key = name if each.weight == 1 else f"{name} (weight {each.weight})"
         cells = [Text(key), _estimated_count(each.waiting, is_estimate=each.is_estimate)]
         if first := each.first:
             state = "parked" if each.is_parked else _state(first, display.now)
             if each.paused_as is not None:
                 state += ", paused"
+            elif each.is_bundle_paused:
+                state += ", bundle paused"
             cells += [Text(_call(first.message)), Text(state), Text(first.message.id, no_wrap=True)]
         rows.add_row(*cells)
     display.console.print(rows)

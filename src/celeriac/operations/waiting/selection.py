@@ -32,6 +32,7 @@ from celeriac._core.limits.lanes import (
 from celeriac._core.model.calls.hidden import HiddenArguments
 from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import InvalidArgument, NotFound
+from celeriac._core.model.marks.bundles import BUNDLE_LANE
 from celeriac._core.model.marks.internal_tasks import MAP_TASKS
 from celeriac._core.model.message import LANE_CHARS_MAX, Message
 from celeriac._core.model.ports import Lanes
@@ -52,7 +53,7 @@ _SEARCHED_MAX = 1000
 _MAP_CHARS_MAX = 1_000_000
 """The items of a map are searched if their text is no longer than this."""
 _EXPECTED = "expected a key such as tenant=acme, or another one that `celeriac queues keys` shows"
-_LANE_NAME = re.compile(rf"(?:{FAIR}|{ORDER}|{LIMIT})\S*:[0-9a-f]{{32}}\S*")
+_LANE_NAME = re.compile(rf"(?:{FAIR}|{ORDER}|{LIMIT})\S*:[0-9a-f]{{32}}\S*|{BUNDLE_LANE}[0-9a-f-]{{36}}")
 
 
 class LaneSelection:

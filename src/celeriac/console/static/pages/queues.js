@@ -169,14 +169,15 @@ function breakdown(page) {
   return card(`By ${by ?? "task"}`, content, choice);
 }
 
-function keyState({ first, is_parked: isParked, paused_as: pausedAs }) {
+function keyState({ first, is_parked: isParked, paused_as: pausedAs, is_bundle_paused: isBundlePaused }) {
   if (pausedAs !== null) return badge("Paused", "warn");
+  if (isBundlePaused) return badge("Bundle paused", "warn");
   if (isParked) return badge("Parked", "warn");
   if (first?.state === "SCHEDULED") return [first.retries ? "Retry " : "Due ", time(first.due_at)];
   return first && stateStyle(first.state)[0];
 }
 
-const keyLink = (page, key) => h("a.mono.clip", { href: url("tasks", { tab: "waiting", queue: page.params.queue, search: key }), title: key }, key);
+const keyLink = (page, key, text = key) => h("a.mono.clip", { href: url("tasks", { tab: "waiting", queue: page.params.queue, search: key }), title: key }, text);
 
 const pausedKeyText = (answer) => [
   pausedText("The key")(answer),
@@ -206,12 +207,12 @@ function pausedKeys(page, paused) {
 
 function largestKeys(page, rows) {
   const columns = [
-    { title: "Key", cell: ({ key }) => keyLink(page, key) },
+    { title: "Key", cell: ({ key, bundle }) => keyLink(page, key, bundle === null ? key : `bundle ${bundle}`) },
     { title: "First task", cell: ({ first }) => first && taskCell(first) },
     { title: "Its state", width: 150, cell: keyState },
     rows.some((row) => row.weight > 1) && { title: "Weight", class: "number", width: 80, cell: (row) => !row.is_ordered && number(row.weight) },
     { title: "Waiting", class: "number", width: 100, cell: (row) => `${row.is_estimate ? "~" : ""}${number(row.waiting)}` },
-    !page.info.read_only && { title: "", width: 100, cell: ({ key, paused_as: pausedAs }) => pauseKeyButton(page, pausedAs ?? key, pausedAs !== null) },
+    !page.info.read_only && { title: "", width: 100, cell: ({ key, bundle, paused_as: pausedAs }) => bundle === null && pauseKeyButton(page, pausedAs ?? key, pausedAs !== null) },
   ];
   const note = h("p.note", "The keys of fair_by take turns. Under a key of ordered_by, all tasks wait until the first one has ended.");
   return h("div", { hidden: !rows.length }, rows.length > 0 && card("Keys with the most tasks", [table(columns, rows, (row) => row.name), note]));
