@@ -23,7 +23,7 @@ from celeriac._core.engine.limiter import Limiter, limiter_name
 from celeriac._core.engine.state import EngineOutput, EngineState, InFlightJob
 from celeriac._core.limits.lanes import LANE_HEADER
 from celeriac._core.model.calls.policy import TaskLimits
-from celeriac._core.model.marks.bundles import BUNDLE_LANE, SLOT_BYTES, paused_lane_of
+from celeriac._core.model.marks.bundles import BUNDLE_LANE, SLOT_BYTES, bundles_among, paused_lane_of
 from celeriac._core.model.message import LANE_CHARS_MAX, Bury, Delivery, Message, Requeue, Verdict
 from celeriac._core.model.states import RETRY, SKIPPED, SUSPENDED
 
@@ -105,13 +105,13 @@ def _line_of(state: EngineState, lane: str, now: Now) -> Limiter:
 def follow_pauses(state: EngineState, paused: frozenset[str], out: EngineOutput) -> None:
     """Skip the lanes of the bundles that are newly `paused`, and reopen those of the resumed ones."""
     limits = state.limits
-    changed = frozenset(name for name in paused ^ limits.paused if name.startswith(BUNDLE_LANE))
+    names = bundles_among(paused ^ limits.paused)
+    changed = frozenset(names)
     if changed and limits.has_lanes:
         out.effects.append(SkipLanes(changed & paused, reopened=changed - paused))
 
-    for lane in sorted(changed):
+    for lane, name in names.items():
         word = "paused" if lane in paused else "resumed"
-        name = lane.removeprefix(BUNDLE_LANE)
         out.effects.append(LogMessage("warning", f"bundle_{word}", f"Bundle {name} is {word}.", {"bundle": name}))
 
     for lane in changed - paused:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from celeriac._core.limits.table import LimitTable
-from celeriac._core.model.errors import BackendError, ImproperlyConfigured
+from celeriac._core.model.errors import BackendError, ImproperlyConfigured, NoStateStore
 from celeriac._core.model.marks.bundles import NOTE_TASK
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore
@@ -140,19 +140,28 @@ class PurgeQueue(BulkAction):
 def purge_and_end(connections: Connections, tasks: TaskOperations, queue: str) -> int:
     """Purge a queue, and return the number of deleted tasks.
 
-    If a workflow or a durable task may depend on its tasks, they are deleted message by message, so that those are
+    If a workflow, a durable task or a bundle may depend on its tasks, they are deleted message by message, so that those are
     ended too. Otherwise the broker's own purge is used.
     """
     action = Purge(connections, tasks, queue)
     if may_have_waiting_tasks(connections.app):
         return action.run().count
     try:
-        if connections.results().keeps_results() and action.finds_dependents():
+        has_records = connections.results().keeps_results() or _has_state_store(connections)
+        if has_records and action.finds_dependents():
             return action.run().count
     except (BackendError, ImproperlyConfigured) as error:  # a purge may be the way to free a full store
-        text = "Queue %s is purged, but its workflows stay PENDING: %s"
+        text = "Queue %s is purged, but its workflows stay PENDING, and its bundles end only if they are cancelled: %s"
         log.warning(text, queue, error, extra={"action": "purged_workflows_not_ended"})
     return purge_unseen(connections, queue)
+
+
+def _has_state_store(connections: Connections) -> bool:
+    try:
+        connections.app._celeriac.state_store.open("a bundle")
+    except NoStateStore:
+        return False
+    return True
 
 
 def purge_unseen(connections: Connections, queue: str) -> int:

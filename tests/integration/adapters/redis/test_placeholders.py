@@ -104,3 +104,17 @@ def test_a_worker_leaves_a_placeholder_for_retries_and_timers_but_not_for_ended_
         results["ended"].notify("go", 1)
         assert results["ended"].get(WAIT_S) == 1
     assert {queue: outside.llen(queue) for queue in tasks} == {"retry": 1, "revoked": 0, "timer": 1, "ended": 0}
+
+
+@pytest.mark.parametrize("options", [{}, {"countdown": 86400}, {"order_key": {"account": 1}}], ids=str)
+def test_the_list_shows_no_work_for_a_paused_bundle_until_it_is_resumed(app, outside, options):
+    with app.bundle("campaign") as bundle:
+        app.send_task("t", queue="q", **options)
+    bundle.pause()
+    with start_worker(app, queues=["q"], perform_ping_check=False):
+        app.send_task("t", queue="q")
+        eventually(lambda: not any(each.ready or each.running for each in app.operations.queues.list("q", exact=True)))
+    assert outside.llen("q") == 0
+
+    bundle.resume()
+    assert outside.llen("q") == 1

@@ -8,10 +8,12 @@ import pytest
 
 from celeriac import Celeriac, Limit, durable
 from celeriac._core.model.marks.bundles import NOTE_TASK
+from celeriac._core.model.message import Bury, Settlement
 from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord, WorkerRegistry
 from celeriac._features.bundles.workers import refuse_old_workers
+from celeriac.cli import main
 from celeriac.exceptions import Ignore, ImproperlyConfigured, Reject
-from celeriac.operations import InvalidArgument, WaitingFilter
+from celeriac.operations import FailureFilter, InvalidArgument, WaitingFilter
 from support.lock_programs import CoarseSandbox
 
 pytestmark = pytest.mark.slow
@@ -342,9 +344,7 @@ class TestAPause:
         with bundle:
             send.apply_async(["a"], countdown=countdown)
         views = [
-            view
-            for view in app._celeriac.producer.broker().admin.peek("celery", 9)
-            if view.message.task == "send"
+            view for view in app._celeriac.producer.broker().admin.peek("celery", 9) if view.message.task == "send"
         ]
         assert app.operations.queues.needs_worker(views)
 
@@ -372,6 +372,18 @@ class TestANote:
         sandbox.advance(60)
         count = "succeeded" if action == "move" else "cancelled"
         assert reports == [{count: calls} if calls else {}]
+
+    def test_outlasts_the_deletion_of_all_parked_calls(self, app, sandbox, bundle, reports):
+        with bundle:
+            pass
+        broker = app._celeriac.producer.broker()
+        (note,) = broker.take(["celery"], 1, 0)
+        broker.settle([Settlement(note.receipt, Bury("an old worker has no such task", parked=True))])
+
+        app.operations.failures.deleting(FailureFilter(parked=True)).run()
+        broker.admin.revive(parked_tasks=[NOTE_TASK])
+        sandbox.advance(60)
+        assert reports == [{}]
 
     def test_cannot_be_paused(self, app, sandbox):
         with pytest.raises(InvalidArgument, match="pause a bundle instead"):
@@ -410,6 +422,30 @@ class TestANote:
             app.operations.queues.resume("celery")
             sandbox.advance(5)
             assert [app.bundle(name).state for name in "ab"] == ["ended", "ended"]
+
+
+def test_a_purge_counts_the_calls_in_an_app_without_a_result_store(tmp_path):
+    url = f"sqlite:///{tmp_path}/queue.db"
+    with Celeriac(broker=url, backend="disabled", set_as_current=False) as app:
+        app.conf.state_backend = url
+        with app.bundle("campaign") as bundle:
+            app.send_task("send")
+
+        assert app.operations.queues.purge("celery") == 1
+        assert bundle.counts()["cancelled"] == 1
+
+
+def test_a_migration_copies_the_counts_and_the_pause(tmp_path):
+    source, destination = (f"sqlite:///{tmp_path}/{name}.db" for name in ("old", "new"))
+    with Celeriac(broker=source, backend=source, set_as_current=False) as app:
+        with app.bundle("campaign") as bundle:
+            app.send_task("send")
+        bundle.pause()
+        assert main(["migrate", source, destination, "--yes"], app=app) == 0
+
+    with Celeriac(broker=destination, backend=destination, set_as_current=False) as app:
+        bundle = app.bundle("campaign")
+        assert (bundle.state, bundle.counts()["waiting"]) == ("paused", 1)
 
 
 @pytest.mark.parametrize(
