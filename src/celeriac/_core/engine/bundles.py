@@ -24,7 +24,7 @@ from celeriac._core.engine.state import EngineOutput, EngineState, InFlightJob
 from celeriac._core.limits.lanes import LANE_HEADER
 from celeriac._core.model.calls.policy import TaskLimits
 from celeriac._core.model.marks.bundles import BUNDLE_LANE, SLOT_BYTES, bundles_among, paused_lane_of
-from celeriac._core.model.message import LANE_CHARS_MAX, Bury, Delivery, Message, Requeue, Verdict
+from celeriac._core.model.message import LANE_CHARS_MAX, Bury, Message, Requeue
 from celeriac._core.model.states import RETRY, SKIPPED, SUSPENDED
 
 _GOES_ON = (RETRY, SKIPPED, SUSPENDED)
@@ -33,16 +33,15 @@ _GOES_ON = (RETRY, SKIPPED, SUSPENDED)
 _find_sent_lane = re.compile(rb'"%b": ?"((?:fair|limit):[\w.,:-]+)"' % LANE_HEADER.encode()).search
 
 
-def note_end(
-    out: EngineOutput, delivery: Delivery, verdict: Verdict, state: str, follow_ups: tuple[Message, ...] = ()
-) -> None:
-    """Have a call counted in its bundle, if it has one and has ended."""
-    if SLOT_BYTES not in delivery.message.properties or state in _GOES_ON:
+def note_end(out: EngineOutput, message: Message, item: SettleItem, state: str) -> None:
+    """Have a call counted in its bundle before `item` is committed, if it has a bundle and has ended."""
+    if SLOT_BYTES not in message.properties or state in _GOES_ON:
         return
 
+    verdict = item.verdict
     comes_again = isinstance(verdict, Requeue) or (isinstance(verdict, Bury) and verdict.parked)
     if not comes_again:
-        out.effects.append(MemberEnded(delivery.receipt, delivery.message, state, follow_ups))
+        out.effects.append(MemberEnded(item.receipt, message, state, item.follow_ups))
 
 
 def pausing_lane(state: EngineState, job: InFlightJob) -> str:
