@@ -22,6 +22,7 @@ from celeriac._core.runtime.event_loop import running_loop
 from celeriac._features.bundles.ledger import Ledger, Root
 from celeriac._features.bundles.members import as_members
 from celeriac._features.bundles.notes import Note, are_notes_ordered, make_note, send_note
+from celeriac._features.bundles.workers import refuse_old_workers
 
 log = logging.getLogger("celeriac.bundles")
 
@@ -77,6 +78,7 @@ class Filling(Batch):
         self._is_own_call = is_own_call(root)
         self._closes = closes
         self._is_async = is_async
+        self._checked_queues: set[str] = set()
 
         self._sending = threading.RLock()
         """Keeps the closing behind the portion that another thread is sending."""
@@ -181,6 +183,7 @@ class Filling(Batch):
 
         slots = range(0)
         if calls:
+            self._check_workers(calls)
             check = None if self._is_own_call else partial(refuse_if_closed, name)
             self._root, slots = self._ledger.reserve(len(calls), calls[0].queue, check)
             sent += as_members(app, name, self._root, calls, slots)
@@ -197,6 +200,12 @@ class Filling(Batch):
             if self._own_outer is not None:
                 self._own_outer.blocks_after_publish = True
         self.sender.send_many(sent, self.retries, on_published)
+
+    def _check_workers(self, calls: Sequence[Message]) -> None:
+        """Raise if an old worker consumes a queue of these calls. A block checks each queue once."""
+        if queues := {call.queue for call in calls} - self._checked_queues:
+            refuse_old_workers(self._app, queues)
+            self._checked_queues |= queues
 
     def _record_when_committed(self, root: Root, slots: range, closes: bool) -> None:
         record = partial(self._record, root, slots, closes)

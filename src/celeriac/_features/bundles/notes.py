@@ -54,7 +54,7 @@ class NoteResult(Struct, frozen=True):
 
 def are_notes_ordered(app: AppLike) -> bool:
     """Return whether the notes of a bundle run one at a time, in the order in which they were published."""
-    return app._celeriac.producer.facts().is_movable
+    return app._celeriac.producer.facts().lanes == "ordered"
 
 
 def make_note(app: AppLike, root: Root, note: Note) -> Message:
@@ -119,7 +119,7 @@ def run_note(app: AppLike, note_id: str, fields: object) -> NoteResult:
     if root.ended_by != note_id:
         return NoteResult()
     ledger.expire_pages(root)
-    end_pause(app, root)
+    end_pause(app, ledger.name, root)
     if root.on_end is None:
         return NoteResult()
     return NoteResult(on_end=call_of(app, root.on_end, ledger.counts(root)))

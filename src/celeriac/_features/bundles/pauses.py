@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.limits.table import LimitTable
-from celeriac._core.model.marks.bundles import BUNDLE_LANE
+from celeriac._core.model.marks.bundles import BUNDLE_LANE, pause_entries
 from celeriac._features.bundles.ledger import Root
 
 
@@ -13,16 +13,16 @@ def is_paused(app: AppLike, root: Root) -> bool:
     return BUNDLE_LANE + root.id in _table(app).paused_tasks()
 
 
-def set_paused(app: AppLike, root: Root, *, is_paused: bool) -> None:
+def set_paused(app: AppLike, name: str, root: Root, *, is_paused: bool) -> None:
     """Pause or resume a bundle, and tell the workers without waiting for them. Raises the errors of both stores."""
-    _table(app).set_paused(BUNDLE_LANE + root.id, is_paused=is_paused)
+    _table(app).set_paused(*pause_entries(root.id, name), is_paused=is_paused)
     _tell_workers(app)
 
 
-def end_pause(app: AppLike, root: Root) -> None:
+def end_pause(app: AppLike, name: str, root: Root) -> None:
     """Resume a bundle that was cancelled or has ended, if it is paused, so that no pause is left behind."""
     if is_paused(app, root):
-        set_paused(app, root, is_paused=False)
+        set_paused(app, name, root, is_paused=False)
 
 
 def _table(app: AppLike) -> LimitTable:

@@ -12,6 +12,7 @@ from celeriac._client.producer import using_batch
 from celeriac._client.protocols import AppInternalsLike, AppLike
 from celeriac._core.model.errors import BrokerRejected
 from celeriac._core.model.ids import new_id
+from celeriac._core.model.message import PeekedMessage
 from celeriac._features.bundles import pauses
 from celeriac._features.bundles.filling import Filling, is_own_call, refuse_if_closed
 from celeriac._features.bundles.ledger import KEEP_S, BundleCounts, Ledger, Root
@@ -23,9 +24,11 @@ BundleState = Literal["open", "closed", "paused", "cancelled", "ended"]
 class _Internals(AppInternalsLike, Protocol):
     def revoke(self, task_id: str | Sequence[str]) -> None: ...
 
+    def needs_worker(self, views: Sequence[PeekedMessage]) -> bool: ...
+
 
 class BundleApp(AppLike, Protocol):
-    """An app that can also revoke calls."""
+    """An app that can also revoke calls, and tell which need a worker."""
 
     @property
     def _celeriac(self) -> _Internals: ...
@@ -104,16 +107,17 @@ class StoredBundle:
         root = self._ledger.require()
         if root.is_cancelled or root.ended_by:
             return
-        pauses.set_paused(self._app, root, is_paused=True)
+        pauses.set_paused(self._app, self._ledger.name, root, is_paused=True)
 
         # Whoever has ended it meanwhile may have looked for a pause too early.
         root = self._ledger.require()
         if root.is_cancelled or root.ended_by:
-            pauses.end_pause(self._app, root)
+            pauses.end_pause(self._app, self._ledger.name, root)
 
     def resume(self) -> None:
         """Resume it."""
-        pauses.set_paused(self._app, self._ledger.require(), is_paused=False)
+        pauses.set_paused(self._app, self._ledger.name, self._ledger.require(), is_paused=False)
+        self._app._celeriac.producer.broker().advertise_work((), self._app._celeriac.needs_worker)
 
     def cancel(self, *, wait: bool) -> None:
         """Cancel it, apart from the caller's batch or transaction."""
@@ -125,7 +129,7 @@ class StoredBundle:
         with using_batch(None), self._app._celeriac.producer.at_once():
             self._revoke(root)
             root = self._ledger.change(_cancelled)
-            pauses.end_pause(self._app, root)
+            pauses.end_pause(self._app, self._ledger.name, root)
             if root.ended_by:
                 return
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import nullcontext
 
 import pytest
 
@@ -10,7 +11,6 @@ from celeriac import Celeriac, Limit, durable
 from celeriac._core.model.marks.bundles import NOTE_TASK
 from celeriac._core.model.message import Bury, Settlement
 from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord, WorkerRegistry
-from celeriac._features.bundles.workers import refuse_old_workers
 from celeriac.cli import main
 from celeriac.exceptions import Ignore, ImproperlyConfigured, Reject
 from celeriac.operations import FailureFilter, InvalidArgument, WaitingFilter
@@ -459,12 +459,13 @@ def test_a_migration_copies_the_counts_and_the_pause(tmp_path):
     ],
     ids=["old", "new", "on another queue", "stopped", "lost"],
 )
-def test_only_a_live_old_worker_of_the_queue_is_refused(app, sandbox, changes, is_refused):
+def test_a_block_sends_nothing_while_an_old_worker_lives_on_its_queue(app, sandbox, changes, is_refused):
     record = WorkerRecord(**{"name": "celery@old", "queues": ("celery",), "seen_at": time.time(), **changes})
     WorkerRegistry(app._celeriac.state_store.open("a test")).write(record)
 
-    if is_refused:
-        with pytest.raises(ImproperlyConfigured, match=r"celery@old \(queue celery\)\. Upgrade or stop"):
-            refuse_old_workers(app, ["celery"])
-    else:
-        refuse_old_workers(app, ["celery"])
+    refusal = pytest.raises(ImproperlyConfigured, match=r"celery@old \(queue celery\)\. Upgrade or stop")
+    with refusal if is_refused else nullcontext(), app.bundle("campaign"):
+        app.send_task("send")
+
+    assert len(sandbox.sent) == (0 if is_refused else 1)
+    assert app.bundle("campaign").state == ("open" if is_refused else "closed")
