@@ -15,6 +15,7 @@ from celeriac._core.logs.setup import reads_info_records, write_info
 from celeriac._core.model import states
 from celeriac._core.model.calls.call import RequestFields, RequestLabels
 from celeriac._core.model.marks.attempts import Cause
+from celeriac._core.model.marks.bundles import NOTE_TASK
 from celeriac._core.model.message import Head, Message
 from celeriac._core.model.runs.context import Run
 from celeriac._core.model.runs.run import Outcome, Runnable
@@ -353,6 +354,8 @@ def _data(fields: RequestLabels | RequestFields, **more: Any) -> dict[str, Any]:
 def _write(level: int, action: str, text: str, data: Mapping[str, Any], error: BaseException | None = None) -> None:
     target = received_logger if text is LOG_RECEIVED else logger
     if not target.isEnabledFor(level):  # fast path: called several times per task
+        return
+    if level == logging.INFO and data["name"] == NOTE_TASK:  # the user has not called it, so only its errors matter
         return
 
     try:

@@ -136,6 +136,11 @@ def _is_note(job: InFlightJob | None) -> bool:
     return job is not None and job.head.task == NOTE_TASK
 
 
+def _has_nothing_to_report(job: InFlightJob, done: DoneFrame) -> bool:
+    has_no_outcome = job.message_state == "lost" or job.phase == "confirming" or done.state == SKIPPED
+    return has_no_outcome or job.head.task == NOTE_TASK
+
+
 class Observers:
     """The observers of one node. It translates what the event loop sees into their calls.
 
@@ -245,8 +250,7 @@ class Observers:
         was_reported = job.seq in self._started
         self._started.discard(job.seq)
 
-        has_no_outcome = job.message_state == "lost" or job.phase == "confirming" or done.state == SKIPPED
-        if has_no_outcome or job.head.task == NOTE_TASK:
+        if _has_nothing_to_report(job, done):
             return
 
         # A failure path succeeds if it finds that an atomic task had committed. That is reported as a real run.
