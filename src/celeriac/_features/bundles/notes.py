@@ -119,7 +119,7 @@ def run_note(app: AppLike, note_id: str, fields: object) -> NoteResult:
     if root.ended_by != note_id:
         return NoteResult()
     ledger.expire_pages(root)
-    end_pause(app, root)
+    end_pause(app, ledger.name, root)
     if root.on_end is None:
         return NoteResult()
     return NoteResult(on_end=call_of(app, root.on_end, ledger.counts(root)))
