@@ -15,7 +15,7 @@ _GROUPS = {
     "Run workers": ("worker", "beat"),
     "Send tasks": ("call", "result", "notify", "schedule", "gateway"),
     "Watch": ("console", "status", "top", "history", "inspect"),
-    "Find and fix problems": ("failures", "retry", "cancel", "task", "why", "workflows", "control"),
+    "Find and fix problems": ("failures", "retry", "cancel", "task", "why", "workflows", "bundles", "control"),
     "Manage queues and stores": ("queues", "limits", "weights", "purge", "migrate", "schema", "serve"),
     "Develop and check": ("doctor", "report", "shell"),
 }

@@ -10,6 +10,7 @@ as an example. Users import the types of arguments and results from this module.
 - `tasks/` has single tasks by their ids, and the list of the tasks in every state.
 - `timeline/` gives the account of a whole workflow.
 - `workflows/` has the list of durable tasks, chains, groups and chords.
+- `bundles/` has the list of bundles, their actions, and why one has not ended.
 - `waiting/` has queues, limits, and the tasks that wait for them.
 - `failed/` has the tasks that are over and kept for a retry: failures, dead letters and parked messages.
 - `monitoring/` has workers, statistics and warnings.
@@ -46,6 +47,9 @@ from celeriac._core.monitoring.history import TaskHistory, TaskRun
 from celeriac._core.monitoring.worker_registry import WorkerRecord
 from celeriac._features.durable.journals.views import JournalEntry, JournalEvent, JournalView
 from celeriac.operations.bulk import BulkAction, BulkReport, PlanRow
+from celeriac.operations.bundles.actions import BundleOperations
+from celeriac.operations.bundles.reading import BundlePage, BundleStatus
+from celeriac.operations.bundles.reasons import BundleReason
 from celeriac.operations.connections import Connections
 from celeriac.operations.deployment.release import ReleaseOperations, ReleaseReport, StrandedCalls
 from celeriac.operations.deployment.servers import SchemaChange, ServerOperations
@@ -88,6 +92,9 @@ __all__ = [
     "ActivityReport",
     "BulkAction",
     "BulkReport",
+    "BundlePage",
+    "BundleReason",
+    "BundleStatus",
     "CurrentRun",
     "DeadTask",
     "FailedStep",
@@ -192,6 +199,8 @@ class Operations:
         """Durable tasks with what they have called, and chains, groups and chords."""
         self.queues = QueueOperations(connections, self.tasks)
         """Queues and the tasks that wait in them."""
+        self.bundles = BundleOperations(connections)
+        """Named sets of calls, which are counted, paused and cancelled together."""
 
         self.durable = DurableOperations(connections, self.tasks)
         """The retry of a failed durable task from a step."""

@@ -60,6 +60,7 @@ def task(
         "arguments": None if found.args is None else arguments[:TEXT_CHARS_MAX],
         "parent_id": found.parent_id,
         "workflow_id": found.workflow_id,
+        "bundle": found.bundle,
         "canvas_name": found.canvas_name,
         "canvas_arguments": found.canvas_arguments,
         "is_group": found.is_group,

@@ -60,5 +60,10 @@ export const dateTime = (at) => inZone(at, { dateStyle: "medium", timeStyle: "me
 export const clock = (at, interval) =>
   inZone(at, { hour: "2-digit", minute: "2-digit", second: interval < 60 ? "2-digit" : undefined, weekday: interval < 3600 ? undefined : "short" });
 
+const ISO_TIME = /\d{4}-\d\d-\d\dT[\d:]{8}\+00:00/g;
+const localTime = (iso) => `${dateTime(Date.parse(iso) / 1000)}, ${relative(Date.parse(iso) / 1000)}`;
+/** An explanation from the server, with its times in the reader's zone. */
+export const withLocalTimes = (text) => text.replace(ISO_TIME, localTime);
+
 /** The search word for the calls in which an argument has this value. */
 export const searchWord = (name, value) => (/^[^\s"']+$/.test(value) ? `${name}=${value}` : `${name}="${value.replaceAll('"', '""')}"`);

@@ -4,7 +4,7 @@ import { BATCH_GOES_ON, deleteButton, retryButton, retryFromButton, retryNowButt
 import { get, now } from "../api.js";
 import { bulkAction } from "../bulk.js";
 import { h } from "../dom.js";
-import { count, dateTime, duration, number, relative, sentence } from "../format.js";
+import { count, dateTime, duration, number, relative, sentence, withLocalTimes } from "../format.js";
 import { graph } from "../graph.js";
 import { frames, logLines } from "../runs.js";
 import { timeline } from "../timeline.js";
@@ -19,6 +19,7 @@ const REASONS = {
   not_due: ["Waiting for its time", "wait"],
   paused: ["Its queue is paused", "warn"],
   task_paused: ["Its task is paused", "warn"],
+  bundle_paused: ["Its bundle is paused", "warn"],
   limited: ["Held back by a limit", "wait"],
   no_worker: ["No worker", "warn"],
   unknown_task: ["Unknown task name", "warn"],
@@ -36,9 +37,6 @@ const REASONS = {
   not_searched: ["Possibly in a long queue", "wait"],
   not_found: ["Not found", "muted"],
 };
-
-const ISO_TIME = /\d{4}-\d\d-\d\dT[\d:]{8}\+00:00/g;
-const localTime = (iso) => `${dateTime(Date.parse(iso) / 1000)}, ${relative(Date.parse(iso) / 1000)}`;
 
 /** Whether the page is that of a whole workflow: a durable task that nobody has called, a group, or the last task of a canvas. */
 function isWorkflow({ data: { task, workflow: flow } }) {
@@ -132,6 +130,7 @@ function facts(task) {
     ["Worker", running?.worker],
     ["Process", running?.pid],
     ["Workflow", task.workflow_id && idLink(task.workflow_id)],
+    ["Bundle", task.bundle && h("a.verbatim", { href: url("bundle", { name: task.bundle }) }, task.bundle)],
     ["Sent by", task.parent_id && ![task.id, task.workflow_id].includes(task.parent_id) && idLink(task.parent_id)],
   ];
   const shown = rows.filter(([, value]) => value);
@@ -232,7 +231,7 @@ function reason({ id, why, progress }) {
   if (why.kind === "finished") return null;
   const [title, tone] = REASONS[why.kind];
   const link = why.task_id && why.task_id !== id && [" ", h("a", { href: url("task", { id: why.task_id }) }, "Open that task")];
-  return h("div.status.why", { class: tone }, h("p", h("b", title)), h("p", why.text.replace(ISO_TIME, localTime), link), progress && progressBar(progress));
+  return h("div.status.why", { class: tone }, h("p", h("b", title)), h("p", withLocalTimes(why.text), link), progress && progressBar(progress));
 }
 
 function head(page, task) {
