@@ -15,7 +15,7 @@ from support.console import serving
 
 pytestmark = pytest.mark.slow
 
-NAMES = ["pause", "-7", "--json", "a/b ?#&%20+", "  two  spaces ", "[bold]x[/] <b>{name}</b>", "it's \"$HOME\" `id`"]
+NAMES = ["pause", "-7", "--json", "a/b ?#&%20+", "  two  spaces ", "[bold]x[/] <b>{name}</b>", 'it\'s "$HOME" `id`']
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ def make_app(url, **settings):
     app.task(name="report", shared=False)(lambda counts: counts)
     app.task(name="approve", durable=True, shared=False)(lambda: durable.wait_for("approved"))
     app.task(name="delegate", durable=True, shared=False)(
-        lambda: durable.call(app.tasks["send"].s("ann").set(queue="other"))
+        lambda: durable.call("send", app.tasks["send"].s("ann").set(queue="other"))
     )
     return app
 
@@ -141,7 +141,7 @@ def test_an_ended_bundle_whose_entry_was_not_moved_is_moved_by_a_listing(sandbox
     app = sandbox.app
     fill(app, "open", keep_open=True)
     fill(app, "ended")
-    sandbox.run()
+    sandbox.drain()
     Listing(app, KEEP_S).add(app.operations.bundles.get("ended").id, "ended")
 
     assert names(app) == ["ended", "open"]
@@ -152,11 +152,11 @@ def test_entries_go_with_their_bundles_although_nobody_lists_them(sandbox):
     app = sandbox.app
     fill(app, "never closed", keep_open=True)
     fill(app, "expires")
-    sandbox.run()
+    sandbox.drain()
 
     sandbox.advance(KEEP_S + 60)
     fill(app, "later")
-    sandbox.run()
+    sandbox.drain()
 
     assert len(stored_keys(app)) == 2
     assert names(app) == ["never closed", "later"]
@@ -164,7 +164,10 @@ def test_entries_go_with_their_bundles_although_nobody_lists_them(sandbox):
 
 def test_apps_on_different_brokers_list_only_their_own_bundles(tmp_path):
     shared = {"state_backend": f"sqlite:///{tmp_path}/state.db"}
-    with make_app(f"sqlite:///{tmp_path}/a.db", **shared) as one, make_app(f"sqlite:///{tmp_path}/b.db", **shared) as two:
+    with (
+        make_app(f"sqlite:///{tmp_path}/a.db", **shared) as one,
+        make_app(f"sqlite:///{tmp_path}/b.db", **shared) as two,
+    ):
         fill(one, "campaign", 1)
         fill(two, "campaign", 2)
         for app, count in ((one, 1), (two, 2), (one, 1)):
@@ -199,7 +202,12 @@ def test_a_wrong_limit_or_cursor_is_refused(sandbox, options):
 def test_each_action_says_whether_it_has_changed_the_bundle(app):
     bundles = app.operations.bundles
     fill(app, "campaign", keep_open=True)
-    steps = [(bundles.pause, "paused"), (bundles.resume, "open"), (bundles.close, "closed"), (bundles.cancel, "cancelled")]
+    steps = [
+        (bundles.pause, "paused"),
+        (bundles.resume, "open"),
+        (bundles.close, "closed"),
+        (bundles.cancel, "cancelled"),
+    ]
     for act, state in steps:
         assert [act("campaign"), act("campaign")] == [True, False]
         assert bundles.get("campaign").state == state
@@ -309,7 +317,9 @@ def test_parked_calls_are_not_missing(app):
 
 def test_a_failed_note_is_named_and_its_retry_ends_the_bundle(app):
     fill(app, "campaign", 0)
-    settle_all(app, call=Ack(), note=Bury("OSError: disk full", failed=True, error=ErrorSummary("OSError", "disk full")))
+    settle_all(
+        app, call=Ack(), note=Bury("OSError: disk full", failed=True, error=ErrorSummary("OSError", "disk full"))
+    )
     (reason,) = app.operations.bundles.why("campaign")
     assert reason.kind == "end_failed"
     assert "disk full" in reason.text
@@ -325,6 +335,17 @@ def test_closing_again_replaces_a_lost_note(app):
 
     app.operations.bundles.close("campaign")
     assert await_end(app, "campaign")["waiting"] == 0
+
+
+def test_a_bundle_whose_counts_are_lost_is_still_listed_and_can_be_cancelled(app):
+    fill(app, "campaign")
+    bundles = app.operations.bundles
+    app._celeriac.state_store.open("a test").delete_many([f"bundle-page:{bundles.get('campaign').id}:0"])
+
+    assert [each.has_lost_counts for each in bundles.list().bundles] == [True]
+    assert kinds(app, "campaign") == ["counts_lost"]
+    assert bundles.cancel("campaign", wait=False)
+    assert bundles.get("campaign").cancelled == 2
 
 
 def test_calls_are_not_called_missing_if_a_queue_was_read_only_in_part(app, monkeypatch):

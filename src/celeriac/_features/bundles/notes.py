@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from celeriac._client.calls import make_call
 from celeriac._client.options import resolve_options_by_name, resolve_publish_retries
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.marks.bundles import NOTE_TASK
+from celeriac._core.model.marks.bundles import NOTE_LANE, NOTE_TASK
 from celeriac._core.model.message import Message, confirmed
 from celeriac._core.runtime.updates import attempts
 from celeriac._features.bundles.ledger import Ledger, PageLost, Root, total_of
@@ -63,7 +63,7 @@ def make_note(app: AppLike, root: Root, note: Note) -> Message:
     call = make_call(app, resolved, (msgspec.to_builtins(note),), {}, _route_of(root), None, is_sent=False)
     message = confirmed(call.message)
     if are_notes_ordered(app):
-        return replace(message, lane=f"order:bundle:{root.id}", ordered=True, priority=None)
+        return replace(message, lane=NOTE_LANE + root.id, ordered=True, priority=None)
     return message
 
 

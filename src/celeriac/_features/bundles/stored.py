@@ -69,7 +69,7 @@ class StoredBundle:
             return replace(root, on_end=root.on_end or on_end)
 
         new = Root(new_id(), created_at=app._celeriac.times.wall())
-        root = self._ledger.change(opened, new)
+        root = self._ledger.create(opened, new)
         return StoredBlock(Filling(app, self._ledger, root, closes=closes, is_async=is_async))
 
     def counts(self) -> BundleCounts:
@@ -79,13 +79,7 @@ class StoredBundle:
     def state(self) -> BundleState:
         """Read its state."""
         root = self._ledger.require()
-        if root.is_cancelled:
-            return "cancelled"
-        if root.ended_by:
-            return "ended"
-        if pauses.is_paused(self._app, root):
-            return "paused"
-        return "closed" if root.is_closed else "open"
+        return state_of(root, is_paused=pauses.is_paused(self._app, root))
 
     def close(self) -> None:
         """Close it, in the caller's batch or transaction."""
@@ -142,6 +136,17 @@ class StoredBundle:
         broker = self._app._celeriac.producer.broker()
         if not broker.facts.admin_sees_all:
             store_revocations(broker, [root.id], KEEP_S)
+
+
+def state_of(root: Root, *, is_paused: bool) -> BundleState:
+    """Return the state of a bundle."""
+    if root.is_cancelled:
+        return "cancelled"
+    if root.ended_by:
+        return "ended"
+    if is_paused:
+        return "paused"
+    return "closed" if root.is_closed else "open"
 
 
 def _cancelled(root: Root) -> Root:

@@ -113,8 +113,8 @@ def _list(invocation: Invocation, operations: Operations, limit: int, *, wants_j
 
 def _confirm_cancelling(status: BundleStatus) -> None:
     if status.ended_at is None:
-        question = f"Cancel the bundle {status.name!r}, which waits for {counted(status.waiting, 'call')}?"
-        confirm(escape_controls(question), "--yes")
+        calls = "" if status.has_lost_counts else f", which waits for {counted(status.waiting, 'call')}"
+        confirm(escape_controls(f"Cancel the bundle {status.name!r}{calls}?"), "--yes")
 
 
 def _act(operations: Operations, name: str, action: str, *, wait: bool) -> bool:

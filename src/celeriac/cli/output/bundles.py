@@ -22,6 +22,7 @@ _ACTIONS = {
     "paused": ("Resume it with", "resume"),
     "end_missing": ("Close it again with", "close"),
     "calls_missing": ("Cancel it with", "cancel"),
+    "counts_lost": ("Cancel it with", "cancel"),
 }
 """By kind of reason: an introduction, and the action that helps."""
 
@@ -48,6 +49,7 @@ def bundle_to_dict(status: BundleStatus) -> dict[str, Any]:
         "state": status.state,
         "is_closed": status.is_closed,
         **{name: getattr(status, name) for name in _COUNTS},
+        "has_lost_counts": status.has_lost_counts,
         "created": as_data.format_time(status.created_at),
         "ended": as_data.format_time(status.ended_at),
     }
@@ -62,6 +64,8 @@ def show_bundle(operations: Operations, name: str, *, wants_json: bool) -> None:
         return
 
     counts = ", ".join(f"{getattr(status, each):,} {each}" for each in _COUNTS)
+    if status.has_lost_counts:
+        counts = "its counts are lost"
     click.echo(escape_controls(f"Bundle {name!r} ({_state_word(status)}): {counts}."))
     for reason in reasons:
         click.echo(escape_controls(reason.text))
@@ -77,7 +81,7 @@ def _remedy(name: str, reason: BundleReason) -> str:
         return f"Start one with: {suggest_command(f'worker -Q {quote(reason.queue)}')}"
     if reason.kind == "end_failed" and reason.task_id:
         return f"Retry it with: {suggest_command(f'retry {quote(reason.task_id)}')}"
-    if reason.kind == "calls" and reason.task_id:
+    if reason.kind in ("calls", "ended") and reason.task_id:
         return f"Ask about that task with: {suggest_command(f'why {quote(reason.task_id)}')}"
     return ""
 
@@ -107,6 +111,8 @@ def _state_word(status: BundleStatus) -> str:
 
 def _progress(status: BundleStatus) -> str:
     """Return a text such as ``####......  45%``. It is rounded down, so that 100% means that no call waits."""
+    if status.has_lost_counts:
+        return "counts lost"
     if not status.total:
         return "-"
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import cast
 
-from celeriac._features.bundles.handle import Bundle
+from celeriac._features.bundles.notes import Note, send_note
+from celeriac._features.bundles.stored import BundleApp, StoredBundle
 from celeriac.operations.bundles.reading import BundlePage, BundleStatus, find_bundle, read_page, read_status
 from celeriac.operations.bundles.reasons import BundleReason, explain
 from celeriac.operations.connections import Connections
@@ -60,10 +62,12 @@ class BundleOperations:
 
         For a bundle that is closed already, it has a worker check again whether the bundle can end.
         """
-        before = self.get(name)
-        if before.ended_at is None:
+        _, root = find_bundle(self._connections, name)
+        if not root.is_closed:
             self._bundle(name).close()
-        return not before.is_closed
+        elif not root.ended_by:
+            send_note(self._connections.app, root, Note(name, root.id))
+        return not root.is_closed
 
     def cancel(self, name: str, *, wait: bool = True) -> bool:
         """Close a bundle and cancel its calls. Those that have not ended count as cancelled.
@@ -73,12 +77,12 @@ class BundleOperations:
             wait: End the bundle only after its running calls. With False it ends at once, although they may go on.
                 The method itself never waits for them.
         """
-        before = self.get(name)
-        if before.ended_at is not None:
-            return False
-
+        _, root = find_bundle(self._connections, name)
         self._bundle(name).cancel(wait=wait)
-        return before.state != "cancelled" or not wait
 
-    def _bundle(self, name: str) -> Bundle:
-        return Bundle(self._connections.app, name, None, False)
+        if root.ended_by:
+            return False
+        return not (root.is_cancelled and wait)
+
+    def _bundle(self, name: str) -> StoredBundle:
+        return StoredBundle(cast("BundleApp", self._connections.app), name)

@@ -12,8 +12,9 @@ from celeriac._core.model.errors import InvalidArgument, NotFound
 from celeriac._core.model.ids import created_at
 from celeriac._core.model.marks.bundles import BUNDLE_LANE
 from celeriac._core.rules.options import nearest
-from celeriac._features.bundles.ledger import KEEP_S, Ledger, Root
+from celeriac._features.bundles.ledger import KEEP_S, BundleCounts, Ledger, PageLost, Root
 from celeriac._features.bundles.listing import Entry, Listing, is_position
+from celeriac._features.bundles.stored import state_of
 from celeriac.operations.connections import Connections
 
 PAGE_MAX = 1000
@@ -42,6 +43,8 @@ class BundleStatus(Struct, frozen=True):
     """POSIX seconds."""
     ended_at: float | None
     """POSIX seconds, or None until its end. A cancelled bundle ends only after its running calls."""
+    has_lost_counts: bool = False
+    """Whether the state store has lost some of its counts. All four are then 0."""
 
     @property
     def total(self) -> int:
@@ -87,14 +90,22 @@ def read_status(
     if pauses is None:
         pauses = read_pauses(connections.app._celeriac.state_store.open)
 
+    has_lost_counts = False
+    try:
+        counts = ledger.counts(root)
+    except PageLost:  # such a bundle must still be listed, so that it can be cancelled
+        counts = BundleCounts(waiting=0, succeeded=0, failed=0, cancelled=0)
+        has_lost_counts = True
+
     return BundleStatus(
         name=ledger.name,
         id=root.id,
-        state=root.state(is_paused=BUNDLE_LANE + root.id in pauses),
-        is_closed=root.is_closed or root.is_cancelled,
+        state=state_of(root, is_paused=BUNDLE_LANE + root.id in pauses),
+        is_closed=root.is_closed,
         created_at=root.created_at,
-        ended_at=root.ended_at if root.ended_by else None,
-        **ledger.counts(root),
+        ended_at=root.ended_at,
+        has_lost_counts=has_lost_counts,
+        **counts,
     )
 
 
@@ -130,7 +141,7 @@ def _repair(connections: Connections, listing: Listing, entry: Entry, ledger: Le
             listing.discard(entry.bundle_id)
     elif root.id != entry.bundle_id:  # another bundle has the name
         listing.discard(entry.bundle_id)
-    elif root.ended_by:
+    elif root.ended_at is not None:
         listing.mark_ended(root.id, entry.name, root.ended_at)
 
 

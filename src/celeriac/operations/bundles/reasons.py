@@ -30,7 +30,7 @@ _STATE_WORDS = {"ready": "waiting", "delayed": "delayed", "claimed": "running or
 
 BundleKind = Literal[
     "ended", "open", "paused", "calls", "no_worker", "parked", "end_waits", "end_failed", "end_missing",
-    "calls_missing", "not_searched",
+    "calls_missing", "counts_lost", "not_searched",
 ]  # fmt: skip
 
 
@@ -51,7 +51,7 @@ def explain(connections: Connections, root: Root, status: BundleStatus) -> list[
         return [_ended(root)]
 
     reasons = []
-    if not (root.is_closed or root.is_cancelled):
+    if not root.is_closed:
         text = (
             "It is still open, and ends only after it is closed. Its sender is still filling it, has used keep_open, "
             "has raised an error or died, or has not committed its transaction."
@@ -60,6 +60,12 @@ def explain(connections: Connections, root: Root, status: BundleStatus) -> list[
     if status.state == "paused":
         reasons.append(BundleReason("paused", "It is paused, so none of its calls starts."))
 
+    if status.has_lost_counts and not root.is_cancelled:
+        text = (
+            "The state store has lost some of its counts, so it cannot end by itself. Keep the store from evicting "
+            "keys, and cancel the bundle once its calls have run."
+        )
+        return [*reasons, BundleReason("counts_lost", text)]
     if connections.broker().admin is None:
         return reasons or [_not_searched(connections, status, Findings())]
 

@@ -12,7 +12,10 @@ const REASON_TONES = { ended: "muted", open: "wait", calls: "wait", end_waits: "
 
 const stateBadge = ({ state, ended_at: endedAt }) => (state === "cancelled" && endedAt === null ? badge("Cancelling", "warn") : badge(...STATES[state]));
 
+const countOf = (bundle, field) => (bundle.has_lost_counts ? h("span.zero", "?") : amount(bundle[field]));
+
 function progress(bundle) {
+  if (bundle.has_lost_counts) return h("span.toned.bad", "Counts lost");
   const done = sum(ENDED_COUNTS.map(([field]) => bundle[field]));
   const total = done + bundle.waiting;
   const parts = ENDED_COUNTS.map(([field, , tone]) => h("div", { class: tone, style: { width: `${total && (100 * bundle[field]) / total}%` } }));
@@ -41,7 +44,7 @@ function actions(page, { name, state, waiting, is_closed: isClosed, ended_at: en
   });
   const closeAgain = button("Close again", "close", () => `A worker will check whether ${name} can end.`);
   const cancel = button("Cancel", "cancel", changedOr(`${name} was cancelled.`, `${name} was already cancelled, or has ended.`), {
-    confirm: [`Cancel the bundle “${name}”?`, `It waits for ${count(waiting, "call")}. Those that have not started will not run. It ends after the running ones, and its on_end is sent. This cannot be undone.`],
+    confirm: [`Cancel the bundle “${name}”?`, `${waiting ? `It waits for ${count(waiting, "call")}. ` : ""}Calls that have not started will not run. It ends after the running ones, and its on_end is sent. This cannot be undone.`],
   });
   return h("div.actions", state === "paused" ? resume : pause, isClosed ? isEndMissing && closeAgain : close, cancel);
 }
@@ -66,7 +69,7 @@ export const bundles = {
       { title: "Name", cell: nameCell },
       { title: "State", width: 116, cell: stateBadge },
       { title: "Progress", width: 170, cell: progress },
-      ...COUNTS.map(([field, title]) => ({ title, class: "number", width: 82, cell: (bundle) => amount(bundle[field]) })),
+      ...COUNTS.map(([field, title]) => ({ title, class: "number", width: 82, cell: (bundle) => countOf(bundle, field) })),
       !page.info.read_only && { title: "", width: 232, cell: (bundle) => actions(page, bundle) },
     ];
     const pager = [
@@ -91,7 +94,7 @@ export const bundle = {
     const { bundle: shown, why } = page.data;
     const facts = [
       ["Progress", progress(shown)],
-      ...COUNTS.map(([field, label, tone]) => [h("span.key", { class: tone }, label), amount(shown[field])]),
+      ...COUNTS.map(([field, label, tone]) => [h("span.key", { class: tone }, label), countOf(shown, field)]),
       ["Created", dateTime(shown.created_at)],
       shown.ended_at !== null && ["Ended", dateTime(shown.ended_at)],
     ];
