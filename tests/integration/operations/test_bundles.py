@@ -60,8 +60,12 @@ def kinds(app, name):
     return [reason.kind for reason in app.operations.bundles.why(name)]
 
 
+def sorted_keys(app):
+    return app._celeriac.state_store.backend("a test").sorted
+
+
 def stored_keys(app):
-    return app._celeriac.state_store.backend("a test").sorted.scan_sorted((b"B", b"C"), 1000)
+    return sorted_keys(app).scan_sorted((b"B", b"C"), 1000)
 
 
 def settle_all(app, *, call, note):
@@ -142,6 +146,8 @@ def test_an_ended_bundle_whose_entry_was_not_moved_is_moved_by_a_listing(sandbox
     fill(app, "open", keep_open=True)
     fill(app, "ended")
     sandbox.drain()
+    moved_key, _ = stored_keys(app)
+    sorted_keys(app).write_sorted({}, [moved_key])
     Listing(app, KEEP_S).add(app.operations.bundles.get("ended").id, "ended")
 
     assert names(app) == ["ended", "open"]
@@ -285,6 +291,19 @@ def test_a_durable_task_that_waits_for_an_event_is_not_taken_for_lost(app):
         eventually(lambda: app.operations.tasks.why(call.id).kind == "suspended")
 
     assert [(each.kind, each.task_id) for each in app.operations.bundles.why("campaign")] == [("calls", call.id)]
+
+
+def test_a_cancelled_bundle_waits_for_a_claimed_call_and_not_for_the_others(app):
+    fill(app, "campaign", 1, keep_open=True)
+    first, _ = fill(app, "campaign", queue="mail")
+    with closing(app._celeriac.make_broker()) as broker:
+        broker.open()
+        assert broker.take(["mail"], 1, 0)
+        app.operations.bundles.cancel("campaign")
+        cancelling, claimed, note = app.operations.bundles.why("campaign")
+
+    assert (cancelling.kind, claimed.task_id) == ("cancelling", first.id)
+    assert NOTE_TASK in note.text
 
 
 def test_an_empty_bundle_waits_for_a_worker_to_end_it(app):

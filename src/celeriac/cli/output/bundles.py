@@ -27,10 +27,11 @@ _ACTIONS = {
 """By kind of reason: an introduction, and the action that helps."""
 
 
-def bundle_command(name: str, action: str = "") -> str:
-    """Return the command line that acts on a bundle, or that shows it."""
-    words = ["bundles", "--"] if name.startswith("-") else ["bundles"]
-    return suggest_command(" ".join([*words, quote(name), action]).rstrip())
+def bundle_command(name: str, action: str, *options: str) -> str:
+    """Return the command line that acts on a bundle."""
+    if name.startswith("-"):
+        return suggest_command(" ".join(["bundles", *options, "--", quote(name), action]))
+    return suggest_command(" ".join(["bundles", quote(name), action, *options]))
 
 
 def suggest_resuming(name: str | None) -> None:
@@ -77,6 +78,8 @@ def _remedy(name: str, reason: BundleReason) -> str:
     if reason.kind in _ACTIONS:
         introduction, action = _ACTIONS[reason.kind]
         return f"{introduction}: {bundle_command(name, action)}"
+    if reason.kind == "cancelling":
+        return f"End it at once with: {bundle_command(name, 'cancel', '--no-wait')}"
     if reason.kind == "no_worker" and reason.queue:
         return f"Start one with: {suggest_command(f'worker -Q {quote(reason.queue)}')}"
     if reason.kind == "end_failed" and reason.task_id:

@@ -29,7 +29,7 @@ _NOTE = f"its built-in task {NOTE_TASK}, which has to run before it can end,"
 _STATE_WORDS = {"ready": "waiting", "delayed": "delayed", "claimed": "running or claimed"}
 
 BundleKind = Literal[
-    "ended", "open", "paused", "calls", "no_worker", "parked", "end_waits", "end_failed", "end_missing",
+    "ended", "open", "paused", "cancelling", "calls", "no_worker", "parked", "end_waits", "end_failed", "end_missing",
     "calls_missing", "counts_lost", "not_searched",
 ]  # fmt: skip
 
@@ -59,6 +59,8 @@ def explain(connections: Connections, root: Root, status: BundleStatus) -> list[
         reasons.append(BundleReason("open", text))
     if status.state == "paused":
         reasons.append(BundleReason("paused", "It is paused, so none of its calls starts."))
+    if root.is_cancelled:
+        reasons.append(_cancelling(connections))
 
     if status.has_lost_counts and not root.is_cancelled:
         text = (
@@ -78,6 +80,12 @@ def _ended(root: Root) -> BundleReason:
     if root.on_end is None:
         return BundleReason("ended", text)
     return BundleReason("ended", f"{text} Its on_end has the id {root.ended_by}.", task_id=root.ended_by)
+
+
+def _cancelling(connections: Connections) -> BundleReason:
+    if connections.broker().facts.admin_sees_all:
+        return BundleReason("cancelling", "It was cancelled, and ends after its running calls and their undos.")
+    return BundleReason("cancelling", "It was cancelled, and ends when workers have discarded all its messages.")
 
 
 def _not_searched(connections: Connections, status: BundleStatus, found: Findings) -> BundleReason:
@@ -107,7 +115,9 @@ class _Explanation:
         found = self._search()
         reasons = [_stopped_note(letter) for letter in found.stopped_notes[:1]]
 
-        if self._status.waiting:
+        if self._root.is_cancelled and self._broker.facts.admin_sees_all:
+            reasons += self._of_cancelled_calls(found)
+        elif self._status.waiting:
             reasons += self._of_calls(found)
 
         # While calls wait, a note that waits is normal. Only in a cancelled bundle does it not depend on them.
@@ -125,19 +135,28 @@ class _Explanation:
 
         # The pause says why the calls wait, except for those that have started before it.
         is_paused = self._status.state == "paused"
-        shown = [calls for calls in found.calls if not is_paused or calls.first.state == "claimed"]
+        shown = _claimed(found) if is_paused else found.calls
         yield from map(self._describe_calls, shown[:_DESCRIBED_MAX])
 
         if found.calls or found.parked_calls:
             return
+
         if durable_task := self._waiting_durable_task():
             yield durable_task
         elif not self._is_complete(found):
-            yield from () if is_paused else self._of_unseen(found)
-        elif not found.notes and self._is_confirmed():  # a note may hold the place of a call whose group it adds
-            yield self._calls_missing()
-        elif found.notes:
+            if not is_paused:
+                yield from self._of_unseen(found)
+        elif found.notes:  # a note may hold the slot of a call whose group it adds
             yield self._describe_note(*found.notes[0])
+        elif self._is_confirmed():
+            yield self._calls_missing()
+
+    def _of_cancelled_calls(self, found: Findings) -> Iterator[BundleReason]:
+        """Describe the calls that a cancelled bundle waits for. Those that have not started are not among them."""
+        if claimed := _claimed(found):
+            yield from map(self._describe_calls, claimed[:_DESCRIBED_MAX])
+        elif durable_task := self._waiting_durable_task():
+            yield durable_task
 
     def _of_notes(self, found: Findings) -> Iterator[BundleReason]:
         is_due = self._root.is_closed and not self._status.waiting
@@ -212,6 +231,10 @@ class _Explanation:
             "If no call is running, cancel the bundle. That ends it, and counts these calls as cancelled."
         )
         return BundleReason("calls_missing", text)
+
+
+def _claimed(found: Findings) -> list[FoundCalls]:
+    return [calls for calls in found.calls if calls.first.state == "claimed"]
 
 
 def _parked_calls(letters: list[DeadLetter]) -> BundleReason:

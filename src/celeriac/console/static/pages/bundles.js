@@ -8,7 +8,7 @@ const STATES = { open: ["Open", "busy"], closed: ["Closed", "busy"], paused: ["P
 /** The field, the label and the colour of each count. The bar shows the calls that have ended. */
 const ENDED_COUNTS = [["succeeded", "Succeeded", "good"], ["failed", "Failed", "bad"], ["cancelled", "Cancelled", "muted"]];
 const COUNTS = [["waiting", "Waiting", "wait"], ...ENDED_COUNTS];
-const REASON_TONES = { ended: "muted", open: "wait", calls: "wait", end_waits: "wait", not_searched: "wait", end_failed: "bad" };
+const REASON_TONES = { ended: "muted", open: "wait", cancelling: "wait", calls: "wait", end_waits: "wait", not_searched: "wait", end_failed: "bad" };
 
 const stateBadge = ({ state, ended_at: endedAt }) => (state === "cancelled" && endedAt === null ? badge("Cancelling", "warn") : badge(...STATES[state]));
 
@@ -70,7 +70,7 @@ export const bundles = {
       { title: "State", width: 116, cell: stateBadge },
       { title: "Progress", width: 170, cell: progress },
       ...COUNTS.map(([field, title]) => ({ title, class: "number", width: 82, cell: (bundle) => countOf(bundle, field) })),
-      !page.info.read_only && { title: "", width: 232, cell: (bundle) => actions(page, bundle) },
+      !page.info.read_only && { title: "", width: 244, cell: (bundle) => actions(page, bundle) },
     ];
     const pager = [
       page.params.cursor && h("a.button", { href: page.url({ cursor: null }) }, "First"),
