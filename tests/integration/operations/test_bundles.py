@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sqlite3
 import time
 from collections.abc import Iterator
 from contextlib import closing
@@ -9,6 +10,7 @@ from contextlib import closing
 import pytest
 
 from celeriac import Celeriac, durable
+from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.marks.bundles import NOTE_TASK
 from celeriac._core.model.message import Ack, Bury, ErrorSummary, Settlement
@@ -108,18 +110,16 @@ def test_the_longest_name_is_listed(app):
     assert names(app) == ["\N{PACKAGE}" * 200]
 
 
-def test_no_bundle_is_created_unless_its_entry_is_stored(sandbox, monkeypatch):
-    app = sandbox.app
+def test_no_bundle_is_created_unless_its_entry_is_stored(tmp_path):
+    with make_app(f"sqlite:///{tmp_path}/store.db") as app:
+        assert names(app) == []
+        with closing(sqlite3.connect(tmp_path / "store.db", isolation_level=None)) as db:
+            db.execute("create trigger refuse before insert on task_history begin select raise(abort, 'refused'); end")
 
-    def die(*_):
-        raise SystemExit
-
-    with monkeypatch.context() as patch, pytest.raises(SystemExit):
-        patch.setattr(Listing, "add", die)
-        fill(app, "campaign")
-
-    with pytest.raises(NotFound):
-        app.operations.bundles.get("campaign")
+        with pytest.raises(CeleriacError, match="refused"):
+            fill(app, "campaign")
+        with pytest.raises(NotFound):
+            app.operations.bundles.get("campaign")
 
 
 def test_an_entry_without_a_root_is_hidden_and_stays_while_its_sender_may_live(sandbox):
