@@ -35,7 +35,7 @@ _EXPIRED_PER_TRIM = 100
 """Each end adds one entry to the ended ones, so any number above 1 keeps up with them."""
 
 
-class Entry(NamedTuple):
+class ListedBundle(NamedTuple):
     """A bundle as the list has it. Only its root says whether it exists, and whether it has ended."""
 
     position: bytes
@@ -86,7 +86,7 @@ class Listing:
             span = self._key(_ENDED), self._key(self._oldest_kept())
             self._tidy({}, self._backend.sorted.scan_sorted(span, _EXPIRED_PER_TRIM))
 
-    def read(self, limit: int, after: bytes | None = None) -> tuple[list[Entry], bytes | None]:
+    def read(self, limit: int, after: bytes | None = None) -> tuple[list[ListedBundle], bytes | None]:
         """Return up to `limit` entries that follow a position, and the position to go on from if there are more.
 
         Raises:
@@ -141,6 +141,6 @@ def _ended_position(ended_at: float) -> bytes:
     return _ENDED + _TIME_MS.pack(max(0, int(ended_at * 1000)))
 
 
-def _entry(position: bytes, name: bytes) -> Entry:
+def _entry(position: bytes, name: bytes) -> ListedBundle:
     id_offset = len(_ENDED) + _TIME_MS.size if position.startswith(_ENDED) else len(_UNFINISHED)
-    return Entry(position, position[id_offset:].decode(errors="replace"), name.decode(errors="replace"))
+    return ListedBundle(position, position[id_offset:].decode(errors="replace"), name.decode(errors="replace"))

@@ -13,7 +13,7 @@ from celeriac._core.model.ids import created_at
 from celeriac._core.model.marks.bundles import BUNDLE_LANE
 from celeriac._core.rules.options import nearest
 from celeriac._features.bundles.ledger import KEEP_S, BundleCounts, Ledger, PageLost, Root
-from celeriac._features.bundles.listing import Entry, Listing, is_position
+from celeriac._features.bundles.listing import ListedBundle, Listing, is_position
 from celeriac._features.bundles.stored import state_of
 from celeriac.operations.connections import Connections
 
@@ -131,7 +131,7 @@ def read_page(connections: Connections, limit: int, cursor: str | None) -> Bundl
     return BundlePage(bundles, None if position is None else position.hex())
 
 
-def _repair(connections: Connections, listing: Listing, entry: Entry, ledger: Ledger, root: Root | None) -> None:
+def _repair(connections: Connections, listing: Listing, entry: ListedBundle, ledger: Ledger, root: Root | None) -> None:
     """Move or delete an entry among the unfinished bundles that a killed process has left there."""
     if root is None:
         # The sender of a young entry may be about to write the root.
