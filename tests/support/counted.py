@@ -13,12 +13,12 @@ from support.paths import APPS
 from support.workers import Worker
 
 # Only the interval changes: the tests would otherwise wait 5 seconds for each record of a worker.
-_MAIN = """
+QUICK_RECORDS = """
 import sys
 from celeriac._core.monitoring import worker_registry
 worker_registry.RENEW_S = 0.2
 from celeriac.cli import main
-sys.exit(main(["-A", "counted_jobs", *sys.argv[1:]]))
+sys.exit(main(["-A", "{app}", *sys.argv[1:]]))
 """
 
 
@@ -27,7 +27,7 @@ def working(folder: Path, broker: str, *options: str, state_store: str | None = 
     """Run a worker."""
     shutil.copy(APPS / "counted_jobs.py", folder)
     environment = {"COUNTED_BROKER": broker, **({"COUNTED_STATE_STORE": state_store} if state_store else {})}
-    worker = Worker(folder, *options, program=("-c", _MAIN), environment=environment)
+    worker = Worker(folder, *options, program=("-c", QUICK_RECORDS.format(app="counted_jobs")), environment=environment)
     try:
         yield worker.ready()
     finally:

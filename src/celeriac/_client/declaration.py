@@ -137,9 +137,10 @@ def _check_unique_until(_task: TaskLike, _name: str, value: Any) -> None:
         raise ValueError(f"{value!r} is not supported; use 'finished', or None to keep the key for all of unique_for")
 
 
-def _check_positive_duration(_task: TaskLike, _name: str, value: Any) -> None:
+def _check_positive_duration(_task: TaskLike, name: str, value: Any) -> None:
     if not seconds_of(value):
-        raise ValueError("0 is not a positive duration; use None to run every call")
+        effect = "for no warning" if name == "start_within" else "to run every call"
+        raise ValueError(f"0 is not a positive duration; use None {effect}")
 
 
 def _check_limits(task: TaskLike, name: str, value: Any) -> None:

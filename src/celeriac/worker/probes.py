@@ -22,11 +22,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.advice.extras import install_command
-from celeriac._core.model.errors import BrokerUnavailable, ImproperlyConfigured
+from celeriac._core.model.errors import BackendError, BrokerUnavailable, ImproperlyConfigured
 from celeriac._core.model.message import CountLimits, Depth
 from celeriac._core.model.ports import Broker
 from celeriac._core.monitoring.counts import QueueCounter, QueueCounts, ReadyAge
 from celeriac._core.monitoring.depths import DepthCache
+from celeriac._core.monitoring.oldest_calls import TaskAge
 from celeriac._core.runtime.throttle import LogOnce
 from celeriac.worker.config import ProbeOptions
 from celeriac.worker.health import ConsumerStatus, NodeStatus, StallDetector, why_unable_to_serve
@@ -64,6 +65,7 @@ class ProbeServer:
 
         self._status: Callable[[], NodeStatus | None] = lambda: None
         self._queues: Sequence[tuple[QueueCounts, ReadyAge | None]] = ()
+        self._task_ages: Sequence[TaskAge] = ()
         self._is_broker_down = False
         self._report = LogOnce(log_server_error)
         self._rendering = threading.Lock()
@@ -134,7 +136,8 @@ class ProbeServer:
 
             engine = None if status is None else status.engine
             is_ready = self._unready(status) is None
-            return 200, self.metrics.content_type, self.metrics.render(engine, self._queues, is_ready=is_ready)
+            body = self.metrics.render(engine, self._queues, self._task_ages, is_ready=is_ready)
+            return 200, self.metrics.content_type, body
 
     def _unready(self, status: NodeStatus | None) -> str | None:
         if self._stopping.is_set() or (status is not None and status.engine.stopping):
@@ -158,6 +161,10 @@ class ProbeServer:
                 self._detector.observe(status, claimable, time.monotonic())
                 if is_scraped:
                     self._queues = self._read(_count, depths, counter, status.consumer.queues)
+                    if self._queues:
+                        self._task_ages = self._read(_task_ages, counter, [counts for counts, _ in self._queues])
+                    else:
+                        self._task_ages = ()
                     self._counted.set()
                 is_idle = status.consumer.wants_messages and not claimable and not self._is_broker_down
                 pause_s = _IDLE_INTERVALS * self._interval_s if is_idle else self._interval_s
@@ -200,6 +207,13 @@ def _count(
     if depths is None or not queues:
         return ()
     return [(counts, counter.age(counts)) for counts in counter.count(depths.get(queues, periodic=True))]
+
+
+def _task_ages(counter: QueueCounter, queues: Sequence[QueueCounts]) -> Sequence[TaskAge]:
+    try:
+        return [call.task_age() for call in counter.oldest_calls(queues)]
+    except (ImproperlyConfigured, BackendError):  # without the pauses in the state store, no age can be trusted
+        return ()
 
 
 def _has_lanes(broker: Broker, queue: str) -> bool:

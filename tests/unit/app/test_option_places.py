@@ -52,6 +52,7 @@ VALUES = {
     "send_events": False,
     "serializer": "pickle",
     "soft_time_limit": 5,
+    "start_within": "30s",
     "stats_by": "tenant",
     "store_errors_even_if_ignored": True,
     "then_by": "upload",

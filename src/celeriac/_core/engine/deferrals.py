@@ -18,6 +18,7 @@ from celeriac._core.engine.events import Now
 from celeriac._core.engine.limiter import Bucket, Deferral, Limiter
 from celeriac._core.engine.state import EngineOutput, EngineState, InFlightJob
 from celeriac._core.model.message import Requeue
+from celeriac._core.rules.due_times import waits_since
 
 _CROWD_MAX_WITHOUT_LANES = 64
 """On a broker without lanes, a limiter that holds no job defers its messages if a bucket's crowd has this size."""
@@ -194,4 +195,6 @@ def _deferral_s(state: EngineState, limiter: Limiter, wait_s: float, position: i
 def keep_ticket(limiter: Limiter, job: InFlightJob, due_at: float) -> None:
     """Remember the ticket of a job that returns to the broker."""
     if len(limiter.deferred) < _DEFERRED_MAX:
-        limiter.add_deferral(job.head.id, Deferral(job.ticket, due_at, job.arrival.delivery.message.queue, job.urgency))
+        delivery = job.arrival.delivery
+        since_at = waits_since(job.task, delivery, job.head) if job.task.start_within_s else None
+        limiter.add_deferral(job.head.id, Deferral(job.ticket, due_at, delivery.message.queue, job.urgency, since_at))

@@ -9,6 +9,7 @@ from prometheus_client import generate_latest
 from prometheus_client.core import GaugeMetricFamily, Metric
 
 from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
+from celeriac._core.monitoring.oldest_calls import TaskAge
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _STATES = ("ready", "blocked", "delayed", "timers", "running", "dead", "parked")
@@ -34,6 +35,16 @@ def queue_families(queues: Sequence[tuple[QueueCounts, ReadyAge | None]]) -> Ite
     yield gauge("celeriac_queue_paused", "1 if the queue is paused.", ("queue",), paused)
     estimated = {each.queue: each.is_estimate for each, _ in queues}
     yield gauge("celeriac_queue_estimated", "1 if the counts of the queue are estimates.", ("queue",), estimated)
+
+
+def task_families(calls: Sequence[TaskAge]) -> Iterator[Metric]:
+    """Yield the metrics of the tasks that have a due call. Both have the same labels, so that a rule can compare them."""
+    labels = ("queue", "task")
+    by_labels = {(call.queue, call.task): call for call in calls}
+    ages = {key: call.age_s for key, call in by_labels.items()}
+    yield gauge("celeriac_task_age_seconds", "How long the oldest due call has waited, unless paused.", labels, ages)
+    limits = {key: call.start_within_s for key, call in by_labels.items() if call.start_within_s}
+    yield gauge("celeriac_task_start_within_seconds", "How long a due call may wait.", labels, limits)
 
 
 class _Families(NamedTuple):

@@ -40,6 +40,20 @@ class Holding(Struct, frozen=True, array_like=True):
     """
 
 
+class HeldCall(Struct, frozen=True):
+    """A due call that the broker does not show as ready, because a worker holds it or has deferred it for a limit."""
+
+    id: str
+    task: str
+    queue: str
+    due_at: float | None = None
+    """The POSIX time since which it has waited, if its message tells."""
+    lane: str = ""
+    history: int = 0
+    was_delivered: bool = False
+    """Whether it was delivered before this worker got it."""
+
+
 class WorkerRecord(Struct, frozen=True):
     """What a worker last wrote about itself."""
 
@@ -64,6 +78,12 @@ class WorkerRecord(Struct, frozen=True):
 
     Workers with the same name share one record, so this is what tells how many of them will answer a command.
     """
+    start_within_s: dict[str, float] = {}
+    """By task, the option of this name, for a process that lacks the task."""
+    held_calls: list[HeldCall] = []
+    """The oldest of each queue, for each task with `start_within`."""
+    limit_lanes: list[str] = []
+    """Some of the lanes in which it has left the calls of such tasks for a limit."""
 
     @property
     def runs(self) -> dict[str, RunCounts]:

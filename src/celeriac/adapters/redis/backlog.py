@@ -536,6 +536,7 @@ def _view(
         stored_at=sent_at_of(raw),
         cursor=cursor,
         is_in_list=is_in_list,
+        history=envelope.history,
     )
 
 

@@ -69,7 +69,9 @@ _WAITING = (DELAYED, READY, IN_LANE)
 """In the order of a scan."""
 _LATER = sa.case((in_state(DELAYED) & (m.due_at > NOW), m.due_at))
 """The due time of a message that is not due yet, and NULL for any other."""
-_ROWS = sa.select(m.state, m.precedence, m.id, m.queue, m.attempt, m.crashes, m.data, _LATER.label("later_at"))
+_ROWS = sa.select(
+    m.state, m.precedence, m.id, m.queue, m.attempt, m.crashes, m.history, m.data, _LATER.label("later_at")
+)
 _IS_READY = m.state.in_((IN_LANE, READY))
 
 
@@ -148,7 +150,14 @@ def _view(row: Any) -> ScannedMessage:
     cursor = encode_cursor(row.state, row.precedence, row.id)
     stored, stored_at = decode_stored(row.data)
     return ScannedMessage(
-        stored, state, due_at=row.later_at, attempt=row.attempt, crashes=row.crashes, stored_at=stored_at, cursor=cursor
+        stored,
+        state,
+        due_at=row.later_at,
+        attempt=row.attempt,
+        crashes=row.crashes,
+        stored_at=stored_at,
+        cursor=cursor,
+        history=row.history,
     )
 
 

@@ -22,6 +22,7 @@ from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.snapshot import NodeSnapshot, take_snapshot
 from celeriac.worker.ipc import SupervisorSpawner
 from celeriac.worker.log import name_in_log
+from celeriac.worker.node.held_calls import declared_start_within, limit_lanes, oldest_held_calls
 from celeriac.worker.node.run_counter import RunCounter
 from celeriac.worker.node.threads import EventQueue
 
@@ -95,6 +96,9 @@ class NodeContext:
             periods=self.runs.latest(),
             outage=outage,
             release=self.config.release,
+            start_within_s=declared_start_within(self.state),
+            held_calls=oldest_held_calls(self.state, self.clock.monotonic()),
+            limit_lanes=limit_lanes(self.state),
         )
 
     def _holdings(self) -> dict[str, Holding]:

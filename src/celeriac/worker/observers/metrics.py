@@ -13,7 +13,8 @@ from celeriac._core.model.message import Delivery, Head
 from celeriac._core.model.runs.run import DiscardReason
 from celeriac._core.model.states import FAILURE, RETRY, SUCCESS
 from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
-from celeriac._core.monitoring.metrics import CONTENT_TYPE, queue_families, render
+from celeriac._core.monitoring.metrics import CONTENT_TYPE, queue_families, render, task_families
+from celeriac._core.monitoring.oldest_calls import TaskAge
 from celeriac._core.monitoring.queue_age import wait_of
 from celeriac._core.system.readings import resident_bytes_of
 from celeriac._core.wire.ipc import DoneFrame
@@ -106,7 +107,12 @@ class WorkerMetrics(NodeObserver):
         self._outcomes.labels(name, state).inc()
 
     def render(
-        self, engine: EngineState | None, queues: Sequence[tuple[QueueCounts, ReadyAge | None]], *, is_ready: bool
+        self,
+        engine: EngineState | None,
+        queues: Sequence[tuple[QueueCounts, ReadyAge | None]],
+        task_ages: Sequence[TaskAge],
+        *,
+        is_ready: bool,
     ) -> bytes:
         """Return all metrics in Prometheus' text format. Calls must not overlap."""
         self._measure_memory()
@@ -115,4 +121,4 @@ class WorkerMetrics(NodeObserver):
                 self._slots.labels(pool.name).set(pool.slots)
                 self._busy.labels(pool.name).set(pool.busy)
         self._ready.set(is_ready)
-        return generate_latest(self._registry) + render(queue_families(queues))
+        return generate_latest(self._registry) + render([*queue_families(queues), *task_families(task_ages)])

@@ -31,6 +31,8 @@ class ScannedMessage(PeekedMessage, frozen=True, gc=False):
     """Continues a scan after this message."""
     is_in_list: bool = False
     """On Redis, whether it waits in a list of its queue, where Celery's workers see it."""
+    history: int = 0
+    """Its earlier starts, as in `Delivery.history`."""
 
 
 class ScanPage(NamedTuple):
