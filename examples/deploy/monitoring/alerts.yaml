@@ -35,6 +35,18 @@ groups:
         annotations:
           summary: Tasks wait in a queue for longer than its threshold. The console's overview names it.
 
+      # For tasks with start_within. It also fires while a limit holds their calls, but not during a pause.
+      - alert: CeleriacTaskLate
+        expr: >-
+          max by (queue, task) (celeriac_task_age_seconds)
+          > max by (queue, task) (celeriac_task_start_within_seconds)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            A call of {{ $labels.task }} has waited for {{ $value | humanizeDuration }} in the queue {{ $labels.queue }}.
+            The console's overview names the call and what holds it.
+
       - alert: CeleriacBlockedBacklog
         expr: max by (queue) (celeriac_queue_messages{state="blocked"}) > 1000
         for: 30m

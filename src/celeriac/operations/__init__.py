@@ -43,6 +43,7 @@ from celeriac._core.model.stores.failures import FailureGroup
 from celeriac._core.model.stores.requirements import Requirements, Resource
 from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
 from celeriac._core.monitoring.history import TaskHistory, TaskRun
+from celeriac._core.monitoring.oldest_calls import TaskAge
 from celeriac._core.monitoring.worker_registry import WorkerRecord
 from celeriac._features.durable.journals.views import JournalEntry, JournalEvent, JournalView
 from celeriac.operations.bulk import BulkAction, BulkReport, PlanRow
@@ -130,6 +131,7 @@ __all__ = [
     "StackFrame",
     "StatsPoint",
     "StrandedCalls",
+    "TaskAge",
     "TaskAttempt",
     "TaskCount",
     "TaskDetails",

@@ -153,9 +153,16 @@ def test_each_alert_the_scaler_and_the_dashboard_follow_a_cluster_through_its_tr
                 lasting = {"TaskFailing": "fail", "ScheduleOverdue": "often", "DeadLetters": "reports"}
                 expect(1, TaskRunsTooLong="", **lasting)
 
+                # A call with `start_within` waits for a running one with its key. The scaler counts both.
+                app.task(name="prompt", ordered_by="account", start_within=1, shared=False)(lambda account: None)
+                send(app, "ordered", 1, "acme", str(tmp_path / "gate"))
+                send(app, "prompt", 1, "acme")
+                expect(3, TaskRunsTooLong="", TaskLate="celery", **lasting)
+
                 dashboard = json.loads((FILES / "grafana-dashboard.json").read_text())
                 for query in [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]:
                     assert server.values(query.replace("$queue", ".*").replace("$__rate_interval", "5m")), query
+                app.operations.queues.purge("celery")
                 (tmp_path / "gate").touch()
                 expect(0, **lasting)
 

@@ -15,10 +15,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from celeriac import Celeriac
 from celeriac._core.model.marks.attempts import Cause
 from celeriac._core.model.message import Bury, Requeue, Settlement
-from celeriac._core.monitoring import due_search
+from celeriac._core.monitoring import counts, due_search
 from celeriac.console import console_app
 from celeriac.operations import HealthWarning
-from support.apps.late_jobs import make_app
+from support.apps.late_jobs import START_WITHIN_S, make_app
 from support.console import serving
 from support.counted import QUICK_RECORDS, address_of
 from support.paths import APPS
@@ -31,7 +31,7 @@ AT_ONCE_S = 1e-6
 LIMIT_OF = {
     "shared_rate": "the limit 'hourly'",
     "key_rate": "the limit 'tenant' for tenant 'acme'",
-    "lock": "the limit 'lock' for tenant 'acme'",
+    "lock": "the limit 'mutex' for tenant 'acme'",
     "worker_rate": "its rate limit",
     "shared_of_two": "the limit 'slow'",
     "key_of_two": "the limit 'domain' for domain 'example.com'",
@@ -87,6 +87,10 @@ def series(text: str, name: str) -> dict[str, float]:
     return {each.labels["task"]: each.value for family in families if family.name == name for each in family.samples}
 
 
+def has_cooled_down(worker: Worker) -> bool:
+    return any("cooldown[" in line and "succeeded" in line for line in worker.output().splitlines())
+
+
 def settle_next(app: Celeriac, verdict: Bury | Requeue) -> None:
     with closing(app._celeriac.make_broker()) as broker:
         broker.open()
@@ -109,7 +113,7 @@ def test_a_call_behind_each_kind_of_limit_is_late_in_the_warning_and_in_the_metr
         for name in names:
             send(name, until=str(tmp_path / "never"))
         eventually(lambda: len(app.operations.workers.running()) == len(names) - 1, WAIT_S)
-        eventually(lambda: "cooldown" in worker.output().partition("succeeded")[0].rpartition("\n")[2], WAIT_S)
+        eventually(lambda: has_cooled_down(worker), WAIT_S)
         eventually(lambda: not ages(app), WAIT_S)
         ids = {name: send(name) for name in names}
 
@@ -134,6 +138,23 @@ def test_a_call_behind_each_kind_of_limit_is_late_in_the_warning_and_in_the_metr
             app.operations.queues.pause_task(name)
             names.remove(name)
         assert not late(app).names
+
+
+def test_a_short_lane_of_a_limit_among_many_longer_ones_is_found_through_the_worker(redis_url, tmp_path, monkeypatch):
+    monkeypatch.setattr(counts, "LANES_MAX", 2)
+    monkeypatch.setattr(due_search, "STEP_MAX", 1)
+    with make_app(redis_url) as app, working(tmp_path, redis_url, None, "-c", "2") as worker:
+        app.tasks["shared_rate"].delay_many([(f"tenant{number % 3}",) for number in range(60)])
+        app.tasks["cooldown"].delay("acme")
+        eventually(lambda: has_cooled_down(worker), WAIT_S)
+        app.tasks["cooldown"].delay_many([("acme",)] * 5)
+        eventually(lambda: "limit::cooldown" in str(app.operations.workers.records()), WAIT_S)
+        eventually(lambda: "'cooldown'" not in str(app.operations.workers.records()[0].held_calls), WAIT_S)
+
+        # In two checks, the search reads only two of the calls.
+        late(app)
+        time.sleep(START_WITHIN_S * 1.1)
+        assert "cooldown" in late(app).names
 
 
 def overdue(metrics: str) -> set[str]:
@@ -192,8 +213,7 @@ def test_a_call_deep_in_a_long_queue_is_found_by_later_checks_and_stays_late_unt
 def test_a_delayed_a_revoked_or_a_paused_call_is_not_late(app):
     queues = app.operations.queues
     app.tasks["urgent"].apply_async(countdown=3600)
-    app.tasks["bulk.ordered"].delay("initech")
-    app.tasks["urgent.ordered"].apply_async(("initech",), countdown=3600)
+    app.tasks["urgent.fair"].apply_async(("initech",), countdown=3600)
     app.tasks["urgent"].delay().revoke()
     app.tasks["urgent"].apply_async(queue="paused")
     queues.pause("paused")

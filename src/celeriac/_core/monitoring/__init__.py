@@ -21,6 +21,13 @@ also note in their records since when a queue has been consumed by several relea
 Two further checks need no record. `operations/monitoring/lateness.py` finds late queues and long runs, and a store is tested by
 the method `probe` of its adapter. `scope_watch.py` logs the state that a change of broker or store may have left behind.
 
+Late calls
+----------
+
+`oldest_calls.py` finds the oldest due call of each task, for a metric and for the option `start_within`. It reads the queue
+with `due_search.py`, and learns from the workers' records which calls they hold. `wait_restarts.py` keeps the times at which
+operators have ended pauses or retried failures, from which the waits count.
+
 Announcing a warning
 --------------------
 

@@ -267,7 +267,7 @@ def _sightings(views: Iterable[PeekedMessage], seen_at: float, known: _Known) ->
         message = view.message
         policy = known.policies.get(message.task)
         is_known = policy is not None or message.task in known.start_within_s
-        # Behind the first message of an ordered lane, a store may show a delayed one as ready.
+        # Behind the first message of an ordered lane, SQLite shows a delayed one as ready.
         is_due = view.state == "ready" and (message.eta_at or 0.0) <= seen_at
         if not (is_known and is_due):
             continue

@@ -38,11 +38,12 @@ _TOTALS = """
 select ifnull(sum(count), 0), ifnull(sum(size), 0), ifnull((select value from meta where name='failures_dropped'), 0)
 from failed_queue
 """
-# The time of the cancellation with the first id, if it covers the letter with the second id. It covers the messages
+# The time of the cancellation of the id `:revoked`, if it covers the id `:letter`. It covers the messages
 # that existed when it was made (`last_key`) or were published before `until_at`. A key is a time in microseconds.
+# A message that is no letter has no row in ``dead``, and `revoked_among` alone decides about it.
 _REVOKED_AT = """
-select c.revoked_at from cancellation c cross join dead d
-where c.id=? and d.task_id=? and (c.last_key>=d.key or c.until_at*1e6>d.key)
+select c.revoked_at from cancellation c left join dead d on d.task_id=:letter
+where c.id=:revoked and (d.key is null or c.last_key>=d.key or c.until_at*1e6>d.key)
 """
 
 
@@ -132,6 +133,8 @@ def _trim(conn: ClockedConnection, limits: FailureLimits) -> tuple[int, int]:
 
 def _is_cancelled(conn: ClockedConnection, message: Message) -> bool:
     revoked_at = {
-        task_id: at for task_id in revocable_ids(message) for (at,) in conn.execute(_REVOKED_AT, (task_id, message.id))
+        task_id: at
+        for task_id in revocable_ids(message)
+        for (at,) in conn.execute(_REVOKED_AT, {"revoked": task_id, "letter": message.id})
     }
     return bool(revoked_among([message], revoked_at))

@@ -72,7 +72,8 @@ class FailureStore(ABC):
     def cancelled(self, messages: Sequence[Message]) -> frozenset[str]:
         """Return the task ids of those of these letters' messages that would be delivered as cancelled if revived.
 
-        That includes a message whose workflow, or another call in whose name it runs, is revoked.
+        That includes a message whose workflow, or another call in whose name it runs, is revoked. A message that is no
+        letter, such as a waiting one, is judged in the same way.
         """
 
     @abstractmethod
