@@ -28,6 +28,8 @@ from support.workers import Worker
 pytestmark = pytest.mark.slow
 
 AT_ONCE_S = 1e-6
+QUICK_RETURNS = "from celeriac._core.engine import deferrals; deferrals._RECHECK_S = 1.0"
+"""A deferred call would otherwise stay away for 10 seconds at a time."""
 LIMIT_OF = {
     "shared_rate": "the limit 'hourly'",
     "key_rate": "the limit 'tenant' for tenant 'acme'",
@@ -63,7 +65,7 @@ def body(tenant="acme"):
 def working(folder: Path, broker: str, state_store: str | None, *options: str) -> Iterator[Worker]:
     shutil.copy(APPS / "late_jobs.py", folder)
     environment = {"LATE_BROKER": broker, **({"LATE_STATE_STORE": state_store} if state_store else {})}
-    program = ("-c", QUICK_RECORDS.format(app="late_jobs"))
+    program = ("-c", QUICK_RETURNS + QUICK_RECORDS.format(app="late_jobs"))
     worker = Worker(folder, "-P", "threads", "--http-port", "0", *options, program=program, environment=environment)
     try:
         yield worker.ready()
@@ -138,6 +140,13 @@ def test_a_call_behind_each_kind_of_limit_is_late_in_the_warning_and_in_the_metr
             app.operations.queues.pause_task(name)
             names.remove(name)
         assert not late(app).names
+
+
+def test_the_wait_of_a_call_on_rabbitmq_goes_on_while_it_is_deferred_again_and_again(rabbit_url, tmp_path):
+    state_store = f"sqlite:///{tmp_path}/state.db"
+    with make_app(rabbit_url, state_store) as app, working(tmp_path, rabbit_url, state_store, "-c", "2"):
+        app.tasks["worker_rate"].delay_many([()] * 2)
+        eventually(lambda: ages(app).get("worker_rate", 0) > 6, WAIT_S)
 
 
 def test_a_short_lane_of_a_limit_among_many_longer_ones_is_found_through_the_worker(redis_url, tmp_path, monkeypatch):

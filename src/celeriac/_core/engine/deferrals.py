@@ -12,13 +12,14 @@ from __future__ import annotations
 
 from math import floor, inf, log2
 
+from msgspec.structs import replace
+
 from celeriac._core.engine.crowds import HELD_MAX, HELD_PER_LIMIT_MAX, HOLD_S
 from celeriac._core.engine.effects import SettleItem
 from celeriac._core.engine.events import Now
 from celeriac._core.engine.limiter import Bucket, Deferral, Limiter
 from celeriac._core.engine.state import EngineOutput, EngineState, InFlightJob
-from celeriac._core.model.message import Requeue
-from celeriac._core.rules.due_times import waits_since
+from celeriac._core.model.message import Delivery, Requeue
 
 _CROWD_MAX_WITHOUT_LANES = 64
 """On a broker without lanes, a limiter that holds no job defers its messages if a bucket's crowd has this size."""
@@ -43,6 +44,8 @@ writes it to each. This is 256 + 32, whereas 300 would need four queues.
 """
 _DEFERRED_MAX = 100_000
 """The number of tickets that are remembered per limit."""
+_WATCHED_MAX = 1000
+"""How many of those, from the front of the line, can have a `Deferral.delivery`."""
 
 
 def admit_or_defer(
@@ -195,6 +198,12 @@ def _deferral_s(state: EngineState, limiter: Limiter, wait_s: float, position: i
 def keep_ticket(limiter: Limiter, job: InFlightJob, due_at: float) -> None:
     """Remember the ticket of a job that returns to the broker."""
     if len(limiter.deferred) < _DEFERRED_MAX:
-        delivery = job.arrival.delivery
-        since_at = waits_since(job.task, delivery, job.head) if job.task.start_within_s else None
-        limiter.add_deferral(job.head.id, Deferral(job.ticket, due_at, delivery.message.queue, job.urgency, since_at))
+        queue = job.arrival.delivery.message.queue
+        is_watched = job.task.start_within_s and job.ticket - limiter.front < _WATCHED_MAX
+        delivery = _without_body(job) if is_watched else None
+        limiter.add_deferral(job.head.id, Deferral(job.ticket, due_at, queue, job.urgency, delivery))
+
+
+def _without_body(job: InFlightJob) -> Delivery:
+    delivery = job.arrival.delivery
+    return replace(delivery, message=replace(delivery.message, body=b""), head=job.head)

@@ -1,6 +1,6 @@
 """The search for due calls that are not at the front of a queue or a lane, at a cost that the backlog does not raise.
 
-No broker has an index by task, so a call behind other calls is found only by reading the queue. Each *step* of the
+No broker has an index by task, so a call behind other calls is found only by reading the queue. Each step of the
 search reads up to `STEP_MAX` messages. That is all of a short queue. In a longer one, each step continues where the last
 one has ended, and also looks again at the places of the calls that its caller has asked it to `follow`.
 """

@@ -26,10 +26,9 @@ from celeriac._core.model.message import Message, PeekedMessage
 from celeriac._core.model.ports import AtomicKvStore, Broker
 from celeriac._core.model.ports.backlog import ScannedMessage
 from celeriac._core.monitoring.due_search import DueSearch, SearchStep
-from celeriac._core.monitoring.queue_age import fronts_of, view_ready_at
+from celeriac._core.monitoring.queue_age import fronts_of, has_outdated_time, view_ready_at
 from celeriac._core.monitoring.wait_restarts import read_restarts, restarted_at
 from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord
-from celeriac._core.rules.due_times import has_outdated_time
 from celeriac._core.runtime.batches import batched
 
 _NAMED_LANES_MAX = 20

@@ -21,8 +21,8 @@ from celeriac._core.model.message import Delivery, Head, Message, PeekedMessage,
 from celeriac._core.model.stores.entities import Exchange, Queue
 from celeriac._core.model.stores.urls import parse_url
 from celeriac._core.model.times.iso import moment_at
+from celeriac._core.monitoring.queue_age import ready_at
 from celeriac._core.rules.censor import censor_attribute
-from celeriac._core.rules.due_times import ready_at
 
 _SCHEDULED_PRIORITY = 6
 """The priority that Celery reports for all scheduled tasks."""

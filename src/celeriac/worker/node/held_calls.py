@@ -8,14 +8,22 @@ from __future__ import annotations
 from collections.abc import Iterator
 from heapq import nsmallest
 from math import inf
+from typing import Any
+
+import msgspec
 
 from celeriac._core.engine.limiter import Limiter
 from celeriac._core.engine.state import EngineState
-from celeriac._core.model.message import history_of
+from celeriac._core.model.calls.policy import TaskPolicy
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.message import Delivery, Head, Message, history_of
+from celeriac._core.monitoring.queue_age import has_outdated_time, ready_at
 from celeriac._core.monitoring.worker_registry import HeldCall
-from celeriac._core.rules.due_times import waits_since
+from celeriac._core.wire.headers import parse_header_timestamp
 
 _LANES_PER_TASK_MAX = 5
+_RETURN_S = 2.0
+"""How long after its time a deferred call may still be on its way, as through RabbitMQ's delay queues."""
 
 
 def declared_start_within(state: EngineState) -> dict[str, float]:
@@ -59,23 +67,45 @@ def _claimed_calls(state: EngineState) -> Iterator[HeldCall]:
     for job in jobs:
         is_failure_path = job.verdict is not None
         if job.task.start_within_s and not is_failure_path:
-            delivery = job.arrival.delivery
-            yield HeldCall(
-                id=job.head.id,
-                task=job.task.name,
-                queue=delivery.message.queue,
-                due_at=waits_since(job.task, delivery, job.head),
-                lane=delivery.message.lane,
-                history=history_of(delivery),
-                was_delivered=delivery.redelivered,
-            )
+            yield _held_call(job.task, job.arrival.delivery, job.head)
 
 
 def _deferred_calls(state: EngineState, now_s: float) -> Iterator[HeldCall]:
-    """Yield the oldest call of each limiter and queue that the node has returned to the broker with a delay."""
+    """Yield the first calls that the node has returned to the broker with a delay, and that are still away."""
     for limiter in _limiters(state):
-        away = [each for each in list(limiter.deferred.items()) if each[1].due_at > now_s]
-        away.sort(key=lambda each: each[1].waits_since_at or inf, reverse=True)
-        oldest = {deferral.queue: (task_id, deferral) for task_id, deferral in away}
-        for queue, (task_id, deferral) in oldest.items():
-            yield HeldCall(task_id, limiter.task, queue, due_at=deferral.waits_since_at, was_delivered=True)
+        for deferral in list(limiter.deferred.values()):
+            delivery = deferral.delivery
+            if delivery is not None and deferral.due_at > now_s - _RETURN_S:
+                assert delivery.head is not None
+                yield _held_call(state.tasks[limiter.task], delivery, delivery.head)
+
+
+def _held_call(task: TaskPolicy, delivery: Delivery, head: Head) -> HeldCall:
+    history = history_of(delivery)
+    is_outdated = has_outdated_time(task, history=history, was_delivered=delivery.redelivered)
+    return HeldCall(
+        id=head.id,
+        task=task.name,
+        queue=delivery.message.queue,
+        due_at=None if is_outdated else ready_at(_with_own_eta(delivery), head, delivery.stored_at),
+        lane=delivery.message.lane,
+        history=history,
+        was_delivered=delivery.redelivered,
+    )
+
+
+def _with_own_eta(delivery: Delivery) -> Message:
+    """Return a message with the ETA that its sender has given it.
+
+    A broker that stores a copy of a deferred message, as RabbitMQ does, replaces `Message.eta_at` with the end of each
+    deferral. The header stays as it was.
+    """
+    message = delivery.message
+    if delivery.stored_at is not None or not delivery.redelivered:
+        return message
+
+    try:
+        headers = msgspec.json.decode(message.headers, type=dict[str, Any])
+        return msgspec.structs.replace(message, eta_at=parse_header_timestamp(headers["eta"], "eta"))
+    except (msgspec.MsgspecError, DecodeError, KeyError):  # protocol 1 has no such header
+        return message
