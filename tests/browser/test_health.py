@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Iterator
 from datetime import datetime, timezone
@@ -112,3 +113,12 @@ def test_nothing_scrolls_sideways_on_a_phone(page, shop, tmp_path):
             pass
         picture(page, f"page{index}")
         assert page.evaluate(OVERFLOWING) == [], address
+
+
+def test_the_warning_about_a_late_call_links_to_that_call(page, shop):
+    task = shop.task(name="reset_mail", queue="resets", start_within="1ms", shared=False)(lambda: None)
+    waiting = task.delay()
+    page.goto("")
+    page.locator(".warnings .notice", has_text="Calls wait too long").get_by_role("link", name=waiting.id).click()
+    expect(page).to_have_url(re.compile(f"#/task.id={waiting.id}"))
+    shop.operations.queues.purge("resets")

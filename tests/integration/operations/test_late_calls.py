@@ -99,6 +99,7 @@ def settle_next(app: Celeriac, verdict: Bury | Requeue) -> None:
         broker.settle([Settlement(broker.take(["celery"], 1, WAIT_S)[0].receipt, verdict)])
 
 
+@pytest.mark.proof_variants("rabbit|postgres")
 @pytest.mark.parametrize("store", ["sqlite", "redis", "rabbit", "postgres"])
 def test_a_call_behind_each_kind_of_limit_is_late_in_the_warning_and_in_the_metrics(store, request, tmp_path):
     url = url_of(store, request, tmp_path)
