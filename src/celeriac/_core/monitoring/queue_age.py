@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.ids import created_at
 from celeriac._core.model.marks.durable import COPY_BYTES
@@ -37,6 +38,17 @@ def wait_of(delivery: Delivery, head: Head, started_at: float) -> float | None:
     """Return the seconds from when a task could run to a POSIX time, or None if that is unknown or it has run before."""
     since = None if history_of(delivery) else ready_at(delivery.message, head, delivery.stored_at)
     return None if since is None else max(0.0, started_at - since)
+
+
+def has_outdated_time(task: TaskPolicy | None, *, history: int, was_delivered: bool) -> bool:
+    """Return whether a message may have run or been put off since its `ready_at`.
+
+    A message keeps its times when it returns to the broker. It does so after an interrupted run, which `history` shows.
+    A task that looks its calls up in the state store, such as a debounced one, also returns a message with a delay of its
+    own, which leaves no trace.
+    """
+    may_be_put_off = task is not None and task.sender_reads_state(has_id=True)
+    return bool(history) or (was_delivered and may_be_put_off)
 
 
 def view_ready_at(view: PeekedMessage) -> float | None:
