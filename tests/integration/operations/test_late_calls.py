@@ -237,6 +237,20 @@ def test_a_delayed_a_revoked_or_a_paused_call_is_not_late(app):
     assert not late(app).names
 
 
+@pytest.mark.parametrize("task", ["urgent", "urgent.fair", "urgent.ordered"])
+def test_a_call_of_a_paused_bundle_is_not_late_and_its_wait_begins_at_the_resume(app, task):
+    with app.bundle("campaign") as bundle:
+        task_id = app.tasks[task].delay("acme").id
+    bundle.pause()
+    assert not late(app).names
+
+    time.sleep(0.05)
+    began_at = time.time()
+    bundle.resume()
+    assert ages(app)[task] <= time.time() - began_at
+    assert late(app).task_ids == [task_id]
+
+
 def resume_queue(app, task_id):
     app.operations.queues.pause("celery")
     app.operations.queues.resume("celery")

@@ -19,9 +19,12 @@ from contextlib import suppress
 from operator import attrgetter
 from typing import NamedTuple
 
+import msgspec
+
 from celeriac._core.limits.table import LimitTable
 from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import NoStateStore
+from celeriac._core.model.marks.bundles import paused_lane_of
 from celeriac._core.model.message import Message, PeekedMessage
 from celeriac._core.model.ports import AtomicKvStore, Broker
 from celeriac._core.model.ports.backlog import ScannedMessage
@@ -51,7 +54,7 @@ class OldestCall(NamedTuple):
     """The call that a `TaskAge` is about."""
 
     message: Message
-    """If `is_with_worker`, it has only the id, the task, the queue and the lane."""
+    """If `is_with_worker`, it has only the id, the task, the queue, the lane and the cancel scope."""
     age_s: float
     start_within_s: float | None
     is_with_worker: bool
@@ -102,7 +105,9 @@ class _Known(NamedTuple):
 
 def is_paused(message: Message, paused_tasks: Collection[str], paused_lanes: Collection[str]) -> bool:
     """Return whether a pause covers a call in a queue that is not paused itself."""
-    return message.task in paused_tasks or message.lane in paused_lanes
+    if message.task in paused_tasks or message.lane in paused_lanes:
+        return True
+    return bool(paused_tasks and paused_lane_of(message, paused_tasks))
 
 
 class _WaitStarts:
@@ -281,7 +286,8 @@ def _held_by_workers(queue: str, known: _Known) -> Iterator[_Sighting]:
     for worker in known.workers:
         for call in worker.held_calls:
             if call.queue == queue:
-                message = Message(call.id, call.task, queue, headers=b"{}", body=b"", lane=call.lane)
+                headers = msgspec.json.encode({"cancel_scope": call.cancel_scope})
+                message = Message(call.id, call.task, queue, headers=headers, body=b"", lane=call.lane)
                 yield _Sighting(
                     message, worker.seen_at, call.due_at, call.history, call.was_delivered, is_with_worker=True
                 )

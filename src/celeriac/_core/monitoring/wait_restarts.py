@@ -13,6 +13,7 @@ from operator import itemgetter
 
 import msgspec
 
+from celeriac._core.model.marks.cancel_scope import scope_of
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.runtime.unreadable import decode_or_warn
@@ -37,6 +38,11 @@ def resumed_lane(queue: str, lane: str) -> str:
 def resumed_task(task: str) -> str:
     """Return the subject of the end of a task's pause."""
     return f"task {task}"
+
+
+def resumed_bundle(bundle_id: str) -> str:
+    """Return the subject of the end of a bundle's pause."""
+    return f"bundle {bundle_id}"
 
 
 def retried_task(task: str) -> str:
@@ -64,6 +70,7 @@ def read_restarts(store: AtomicKvStore) -> Mapping[str, float]:
 def restarted_at(restarts: Mapping[str, float], message: Message, *, may_have_failed: bool) -> float:
     """Return the POSIX time at which the wait of a message has last begun again, or 0."""
     subjects = [resumed_queue(message.queue), resumed_lane(message.queue, message.lane), resumed_task(message.task)]
+    subjects += map(resumed_bundle, scope_of(message).ancestors)
     if may_have_failed:
         subjects.append(retried_task(message.task))
     return max(restarts.get(subject, 0.0) for subject in subjects)

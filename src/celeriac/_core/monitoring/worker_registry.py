@@ -52,6 +52,8 @@ class HeldCall(Struct, frozen=True):
     history: int = 0
     was_delivered: bool = False
     """Whether it was delivered before this worker got it."""
+    cancel_scope: str = ""
+    """The header of that name, which tells its bundle."""
 
 
 class WorkerRecord(Struct, frozen=True):

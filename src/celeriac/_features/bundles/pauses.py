@@ -5,6 +5,7 @@ from __future__ import annotations
 from celeriac._client.protocols import AppLike
 from celeriac._core.limits.table import LimitTable
 from celeriac._core.model.marks.bundles import BUNDLE_LANE, pause_entries
+from celeriac._core.monitoring.wait_restarts import record_restarts, resumed_bundle
 from celeriac._features.bundles.ledger import Root
 
 
@@ -17,6 +18,12 @@ def set_paused(app: AppLike, name: str, root: Root, *, is_paused: bool) -> None:
     """Pause or resume a bundle, and tell the workers without waiting for them. Raises the errors of both stores."""
     _table(app).set_paused(*pause_entries(root.id, name), is_paused=is_paused)
     _tell_workers(app)
+
+
+def restart_waits(app: AppLike, root: Root) -> None:
+    """Make the age of a bundle's calls count from now, so that its pause does not make them late."""
+    store = app._celeriac.state_store.open("a bundle")
+    record_restarts(store, [resumed_bundle(root.id)], app._celeriac.times.wall())
 
 
 def end_pause(app: AppLike, name: str, root: Root) -> None:

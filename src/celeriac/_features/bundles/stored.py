@@ -110,7 +110,10 @@ class StoredBundle:
 
     def resume(self) -> None:
         """Resume it."""
-        pauses.set_paused(self._app, self._ledger.name, self._ledger.require(), is_paused=False)
+        root = self._ledger.require()
+        if pauses.is_paused(self._app, root):  # first, or its calls would be late for a moment
+            pauses.restart_waits(self._app, root)
+        pauses.set_paused(self._app, self._ledger.name, root, is_paused=False)
         self._app._celeriac.producer.broker().advertise_work((), self._app._celeriac.needs_worker)
 
     def cancel(self, *, wait: bool) -> None:

@@ -16,6 +16,7 @@ from celeriac._core.engine.limiter import Limiter
 from celeriac._core.engine.state import EngineState
 from celeriac._core.model.calls.policy import TaskPolicy
 from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.marks.cancel_scope import scope_of
 from celeriac._core.model.message import Delivery, Head, Message, history_of
 from celeriac._core.monitoring.queue_age import has_outdated_time, ready_at
 from celeriac._core.monitoring.worker_registry import HeldCall
@@ -91,6 +92,7 @@ def _held_call(task: TaskPolicy, delivery: Delivery, head: Head) -> HeldCall:
         lane=delivery.message.lane,
         history=history,
         was_delivered=delivery.redelivered,
+        cancel_scope=scope_of(delivery.message).encode(),
     )
 
 
