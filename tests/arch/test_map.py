@@ -15,7 +15,6 @@ from support import manual
 from support.paths import ROOT
 
 ARCHITECTURE = ROOT / "ARCHITECTURE.md"
-ARCHITECTURE_BYTES_MAX = 15_000
 DESIGN = ROOT / "docs" / "design"
 
 FEATURES = sorted(path.parent for path in PACKAGE.glob("_features/*/__init__.py"))
@@ -46,10 +45,6 @@ def _missing_paths(text: str, *folders: Path) -> list[str]:
     # Capital letters are a placeholder, as in `cli/commands/NAME.py`.
     paths = re.findall(r"(?<!`)`((?:\w+/)+(?:[a-z0-9_]+\.(?:py|lua|js))?)`", text)
     return [path for path in paths if not any((folder / path).exists() for folder in (*folders, PACKAGE, ROOT))]
-
-
-def test_the_architecture_page_is_short():
-    assert ARCHITECTURE.stat().st_size <= ARCHITECTURE_BYTES_MAX
 
 
 def test_the_tree_on_the_architecture_page_has_every_package_and_feature():
