@@ -8,6 +8,7 @@ from msgspec.structs import asdict
 
 from celeriac._core.model.runs.progress import Progress
 from celeriac.console.cluster import Cluster
+from celeriac.operations import Reason
 from celeriac.operations.tasks.listing import ListedTask
 
 LISTED_CHARS_MAX = 300
@@ -29,3 +30,17 @@ def task_to_dict(cluster: Cluster, task: ListedTask) -> dict[str, Any]:
 def progress_to_dict(progress: Progress | None) -> dict[str, Any] | None:
     """Return progress with its percentage."""
     return None if progress is None else progress.as_meta()
+
+
+def reason_to_dict(reason: Reason) -> dict[str, Any]:
+    """Return why a task waits, with the ids of the tasks that its box links to."""
+    # The task that the reason is about: a member of its call, a failed step of the workflow, a task ahead of this one
+    # with the same key, or else the task whose message was found, which is this task or an earlier step.
+    other_id = reason.member_id or reason.failed_id or reason.first_id or (reason.message and reason.message.id)
+    return {
+        "kind": reason.kind,
+        "text": reason.sentence,
+        "task_id": other_id,
+        "holder_ids": reason.holder_ids,
+        "starts_in_s": reason.starts_in_s,
+    }

@@ -65,7 +65,7 @@ from celeriac.operations.tasks.running import CurrentRun
 from celeriac.operations.timeline.model import Failure, Mark, Timeline, TimelineRow, Undos
 from celeriac.operations.timeline.reading import TimelineOperations
 from celeriac.operations.waiting.actions import WaitingFilter
-from celeriac.operations.waiting.limits import LimitHolder, LimitOperations, LimitStatus, LimitUse
+from celeriac.operations.waiting.limits import LimitOperations, LimitStatus, LimitUse
 from celeriac.operations.waiting.queues import QueueBinding, QueueKey, QueueOperations
 from celeriac.operations.waiting.reading import WaitingCounts, WaitingPage, WaitingTask
 from celeriac.operations.waiting.trends import QueueStats
@@ -81,6 +81,7 @@ from celeriac.operations.workflows.model import (
     WorkflowTab,
 )
 from celeriac.result.diagnosis import Reason
+from celeriac.result.holders import LimitHolder
 
 __all__ = [
     "ActiveTask",

@@ -1,13 +1,14 @@
-"""Which of a task's limits holds it up."""
+"""Which of a task's limits holds it up. Only a limit that is used up does."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from math import ceil
 from typing import NamedTuple
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.limits.buckets import bucket_id, free_permits, is_used_up
+from celeriac._core.limits.buckets import bucket_id, is_used_up
 from celeriac._core.limits.definitions import NO_KEY, describe_amounts
 from celeriac._core.limits.keys import Key
 from celeriac._core.limits.lanes import is_kept_lane
@@ -15,7 +16,12 @@ from celeriac._core.limits.table import LimitTable, StoredBucket, keys_of_messag
 from celeriac._core.model.calls.policy import SharedLimit, TaskLimits, key_label
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Message
+from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRegistry
 from celeriac._core.rules.durations import duration_in_words
+from celeriac.result.holders import LimitHolder, describe_holders, find_holders, is_full
+from celeriac.result.worker_answers import WorkerAnswers
+
+_KEPT_NOTE = "A durable task keeps its permit until it ends or its own code waits"
 
 
 class HoldingLimits(NamedTuple):
@@ -23,57 +29,113 @@ class HoldingLimits(NamedTuple):
 
     text: str
     """Such as ``the limit 'provider' (500/m)``."""
-    warning: str = ""
-    """Sentences about a durable task that keeps one of its permits and has not run for long, if there is one."""
+    note: str = ""
+    """Sentences about a durable task that keeps one of its permits, if there is one."""
+    holder_ids: tuple[str, ...] = ()
+    rate: StoredBucket | None = None
+    """The bucket whose rate alone holds up the call, if each start takes one token of it."""
 
     def reason(self, place: str) -> str:
         """Return what follows the call's name in an answer. `place` is a clause on where the call waits."""
         text = f"is held back by {self.text}; {place}"
-        return f"{text}. {self.warning}" if self.warning else text
+        return f"{text}. {self.note}" if self.note else text
 
 
 def describe_holding_limits(
-    app: AppLike, message: Message, limits: TaskLimits, accept: Collection[str]
+    app: AppLike, message: Message, limits: TaskLimits, accept: Collection[str], workers: WorkerAnswers | None = None
 ) -> HoldingLimits | None:
-    """Describe the limits of a call that are used up, or else all of them. Return None if it has none.
+    """Describe the limits of a call that are used up, or return None if none is.
+
+    If none is known to be, the text names those whose use cannot be read, joined by "or".
 
     Args:
         app: The app whose state store is read.
         message: The task's message.
         limits: The task's limits.
         accept: The formats in which the message's arguments may be decoded.
+        workers: They are asked for the running tasks that have the permits. Without them, only durable tasks are named.
     """
-    keys = keys_of_message(message, limits, accept) or {}
-    shared = [(limit, keys.get(key_label(limit.by), NO_KEY)) for limit in limits.shared]
+    keys = {"": NO_KEY, **(keys_of_message(message, limits, accept) or {})}
+    keyed = [(limit, keys[key_label(limit.by)]) for limit in limits.shared if key_label(limit.by) in keys]
+    unread = [(limit, NO_KEY) for limit in limits.shared if key_label(limit.by) not in keys]
 
-    with suppress(CeleriacError):  # the definitions are still worth naming
-        if shared:
-            table = LimitTable(app._celeriac.state_store.open("a cluster-wide limit"))
-            buckets = table.observe_buckets([(limit, key.digest) for limit, key in shared])
-            shared = [(bucket.limit, key) for bucket, (_, key) in zip(buckets, shared, strict=True)]
-            now = app._celeriac.times.wall()
-            urgency = app._celeriac.producer.unopened_broker().urgency_of(message.priority)
-            used_up = [
-                _describe(message.task, bucket.limit, key)
-                + _describe_cause(bucket, now)
-                + _describe_urgent(bucket, urgency, now)
-                for bucket, (_, key) in zip(buckets, shared, strict=True)
-                if is_used_up(bucket.limit, bucket.record, now)
-            ]
-            if used_up:
-                return HoldingLimits(" and ".join(used_up), _first_warning(app, buckets))
+    try:
+        used_up = _read_used_up(app, message, keyed)
+    except CeleriacError:  # the definitions are still worth naming
+        used_up = []
+        unread += keyed
 
-    own_rate = [_own_rate(limits.interval_s)] if limits.interval_s else []
-    texts = [*own_rate, *(_describe(message.task, limit, key) for limit, key in shared)]
-    return HoldingLimits(" or ".join(texts)) if any(texts) else None
+    if used_up:
+        held = _describe_used_up(app, message, used_up, workers)
+        is_alone = len(used_up) == 1 and not (unread or limits.interval_s)
+        bucket, _ = used_up[0]
+        return held._replace(rate=bucket) if is_alone and _is_even_rate(bucket) else held
+
+    texts = [_describe(message.task, limit, key) for limit, key in unread]
+    if limits.interval_s and not _all_workers_lack_slot(app, message.queue):
+        texts.insert(0, _own_rate(limits.interval_s))
+    return HoldingLimits(" or ".join(texts)) if texts else None
 
 
-def _first_warning(app: AppLike, buckets: Sequence[StoredBucket]) -> str:
-    """Return a warning about the first overdue holder in a full bucket, or an empty text."""
-    full_buckets = [bucket for bucket in buckets if free_permits(bucket.limit, bucket.record) <= 0]
-    holders = [permits for bucket in full_buckets for permits in bucket.named_holders]
-    warnings = (app._celeriac.result_features.describe_overdue(app, permits) for permits in holders)
-    return next(filter(None, warnings), "")
+def _read_used_up(
+    app: AppLike, message: Message, keyed: Sequence[tuple[SharedLimit, Key]]
+) -> list[tuple[StoredBucket, Key]]:
+    """Return those buckets of a call that do not let it start now, each with its key."""
+    if not keyed:
+        return []
+    table = LimitTable(app._celeriac.state_store.open("a cluster-wide limit"))
+    buckets = table.observe_buckets([(limit, key.digest) for limit, key in keyed])
+    now = app._celeriac.times.wall()
+
+    def holds_up(bucket: StoredBucket) -> bool:
+        if any(permits.task_id == message.id for permits in bucket.kept):  # it does not wait for its own permit
+            return bucket.record.next_token_at(bucket.limit.interval_s) > now
+        return is_used_up(bucket.limit, bucket.record, now)
+
+    return [(bucket, key) for bucket, (_, key) in zip(buckets, keyed, strict=True) if holds_up(bucket)]
+
+
+def _describe_used_up(
+    app: AppLike, message: Message, used_up: Sequence[tuple[StoredBucket, Key]], workers: WorkerAnswers | None
+) -> HoldingLimits:
+    now = app._celeriac.times.wall()
+    urgency = app._celeriac.producer.unopened_broker().urgency_of(message.priority)
+
+    texts: list[str] = []
+    holders: list[LimitHolder] = []
+    for bucket, key in used_up:
+        named = find_holders(app, bucket, workers) if is_full(bucket) else ()
+        holders += named
+        clauses = (
+            describe_holders(bucket, named) + _describe_cause(bucket, now) + _describe_urgent(bucket, urgency, now)
+        )
+        texts.append(_describe(message.task, bucket.limit, key) + clauses)
+
+    warning = next((holder.warning for holder in holders if holder.warning), "")
+    has_kept = any(bucket.kept and is_full(bucket) for bucket, _ in used_up)
+    return HoldingLimits(
+        " and ".join(texts),
+        note=warning or (_KEPT_NOTE if has_kept else ""),
+        holder_ids=tuple(dict.fromkeys(holder.task_id for holder in holders)),
+    )
+
+
+def _is_even_rate(bucket: StoredBucket) -> bool:
+    """Return whether a bucket lacks only tokens, of which each start takes one."""
+    return bool(bucket.limit.interval_s) and bucket.limit.cost is None and not is_full(bucket)
+
+
+def _all_workers_lack_slot(app: AppLike, queue: str) -> bool:
+    """Return whether each worker of a queue says that its limits would let it start a task for which it has no slot.
+
+    No store shows the use of a rate for each worker, so only this rules that rate out.
+    """
+    with suppress(CeleriacError):  # then it stays a possible cause
+        since_at = app._celeriac.times.wall() - LOST_S
+        records = WorkerRegistry(app._celeriac.state_store.open("the list of workers")).read()
+        workers = [each for each in records if queue in each.queues and each.is_alive(since_at)]
+        return bool(workers) and all(each.awaits_slot for each in workers)
+    return False
 
 
 def bucket_names(app: AppLike, message: Message, accept: Collection[str]) -> dict[str, str]:
@@ -89,27 +151,14 @@ def bucket_names(app: AppLike, message: Message, accept: Collection[str]) -> dic
 
 
 def _describe_cause(bucket: StoredBucket, now: float) -> str:
-    """Return a clause on why a bucket is used up, where its definition does not say so, or else an empty text."""
+    """Return a clause on why a bucket has no token, where its definition does not say so, or else an empty text."""
     limit = bucket.limit
     record = bucket.record
-    if free_permits(limit, record) <= 0 and bucket.kept:
-        return f", of which {_describe_holders(bucket)} keeps a permit until it ends or its own code waits"
+    if record.cooldown_until > now:
+        return f", whose cooldown ends in {duration_in_words(ceil(record.cooldown_until - now))}"
 
-    next_at = record.next_token_at(limit.interval_s)
-    if limit.burst > 1 and limit.interval_s and next_at > now:
-        cause = "a cooldown has emptied its burst" if record.cooldown_until > now else "its burst is spent"
-        return f", which allows no start for {duration_in_words(next_at - now)} because {cause}"
-    return ""
-
-
-def _describe_holders(bucket: StoredBucket) -> str:
-    """Return text such as ``the durable task shop.sync[7f3a]`` for the holders of a bucket's permits."""
-    names = [f"{permits.task}[{permits.task_id}]" for permits in bucket.named_holders]
-    if len(bucket.kept) == 1:
-        return f"the durable task {names[0]}" if names else "a durable task"
-
-    example = f", such as {names[0]}," if names else ""
-    return f"each of {len(bucket.kept)} durable tasks{example}"
+    is_spent = limit.burst > 1 and record.next_token_at(limit.interval_s) > now
+    return ", because its burst is spent" if is_spent else ""
 
 
 def _describe_urgent(bucket: StoredBucket, urgency: int, now: float) -> str:

@@ -26,7 +26,7 @@ def describe_turns(app: AppLike, lanes: Lanes, message: Message, lane: Lane, acc
     others = [each for each in lanes.largest_lanes(message.queue, _LANES_MAX) if each.name != lane.name]
     clauses = (
         _describe_priority(app, lanes, message, [lane, *others], accept),
-        _describe_weight(_read_weights(app), lane, others),
+        _describe_weight(read_weights(app), lane, others),
         _describe_sublane(app, message),
     )
     return "".join(f"; {clause}" for clause in clauses if clause)
@@ -60,7 +60,8 @@ def _describe_weight(weights: LaneWeights, lane: Lane, others: Sequence[Lane]) -
     return f"its key has the weight {weight}" if weight > 1 else ""
 
 
-def _read_weights(app: AppLike) -> LaneWeights:
+def read_weights(app: AppLike) -> LaneWeights:
+    """Return the weights of lanes, which are none if they cannot be read."""
     with suppress(CeleriacError):  # the rest is still worth saying
         stored = stored_weights(app._celeriac.state_store.open("weights"))
         return lane_weights({lane: each.weight for lane, each in stored.items()})

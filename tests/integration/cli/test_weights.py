@@ -99,9 +99,12 @@ def test_why_names_a_spent_burst_and_an_urgent_call_at_the_same_limit(app):
         app.operations.queues.set_weight("tenant=acme", 3)
         *_, late = (look_up.delay("acme") for _ in range(4))
         sandbox.advance(600)
-        spent = "'daily' (24/d, a burst of 2), which allows no start for 50 minutes because its burst is spent; it is"
+        spent = "'daily' (24/d, a burst of 2), because its burst is spent; it is"
         assert spent in why(app, late)
-        assert why(app, late).endswith("with its key; its key has the weight 3")
+        assert why(app, late).endswith(
+            "with its key; its key has the weight 3; 1 call with its key is ahead of it. "
+            "At this rate it starts in about 1 hour 50 minutes"
+        )
 
         urgent = look_up.apply_async(["globex"], priority="high")
         sandbox.advance(1)
@@ -134,6 +137,6 @@ def test_why_names_a_permit_that_a_durable_task_keeps_while_its_step_waits(app):
         sandbox.advance(1)
         second = sync.delay("a")
         sandbox.advance(600)
-        assert f"(1 at a time), of which the durable task {sync.name}[{first.id}] keeps a permit until it ends" in why(
-            app, second
-        )
+        assert f"(1 at a time), which is in use by the durable task {sync.name}[{first.id}]; " in why(app, second)
+        assert why(app, second).endswith("A durable task keeps its permit until it ends or its own code waits")
+        assert app.operations.tasks.why(second.id).holder_ids == (first.id,)

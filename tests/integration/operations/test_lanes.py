@@ -69,8 +69,8 @@ def test_why_names_the_lane_of_a_fair_or_limited_task(app):
     fair, limited = (app.operations.tasks.why(send(app, name, "acme", 3)[-1]) for name in ("export", "sync"))
     assert fair.kind == "queued"
     assert "as one of 3 with its key, which takes turns" in fair.text
-    assert limited.kind == "limited"
-    assert "its concurrency limit (1 at a time)" in limited.text
+    assert limited.kind == "queued"  # no call has its permit
+    assert "as one of 3 with its key" in limited.text
 
 
 @pytest.mark.parametrize(

@@ -220,6 +220,27 @@ class BrokerShareTests(LaneTestBase):
         time.sleep(0.1)
         assert Counter(name[:2] for name in self.served(7)) == {"a-": 2, "ax": 2, "ay": 1, "az": 2}
 
+    def test_ahead_of_a_message_are_the_urgent_ones_of_its_lane_and_the_earlier_ones_of_its_sublane(self) -> None:
+        if self.broker.backlog is None:
+            pytest.skip("the broker cannot scan a queue")
+        self.share("ay0", "ax0", "b-0", "ay1", "b-1", "ay2")
+        self.share("az0", priority="high")
+        self.share("ay3", priority="low")
+        self.share("c-0")
+        self.lanes.pause_lanes("q", [_fair_lane(letter) for letter in "ab"], "label")
+        self.only("c-0")  # on Redis, a claim puts new messages into their lanes
+
+        page = self.broker.backlog.scan("q", "ready", None, 100)
+        views = list(page.messages)
+        while page.cursor is not None:
+            page = self.broker.backlog.scan("q", "ready", page.cursor, 100)
+            views += page.messages
+
+        ahead = {view.message.id: self.lanes.count_ahead("q", view) for view in views}
+        if set(ahead.values()) == {None}:
+            pytest.skip("the broker does not count them")
+        assert ahead == {"az0": 0, "ax0": 1, "ay0": 1, "ay1": 2, "ay2": 3, "ay3": 5, "b-0": 0, "b-1": 1}
+
     def test_a_lane_with_sublanes_is_counted_skipped_and_paused_as_a_whole(self) -> None:
         self.share("ax0", "ay0", "az0", "b-0")
         counts = self.lanes.count_lanes("q", 10).lanes

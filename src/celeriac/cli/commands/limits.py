@@ -180,15 +180,14 @@ def _burst_text(use: LimitUse) -> str:
 
 
 def _show_holders(invocation: Invocation, status: LimitStatus, uses: Sequence[LimitUse]) -> None:
-    """Name the durable tasks that keep permits: all of a single row, and otherwise those that have not run for long."""
+    """Name the tasks that have permits: all of a single row, and otherwise the durable ones that have not run for long."""
     for use in uses:
         key = f"{_key_text(status, use)}: " if use.digest else ""
         for holder in use.holders:
             if holder.warning:
                 notice(invocation, escape_controls(f"{key}{holder.warning}."))
             elif len(uses) == 1:
-                text = f"{key}The durable task {holder.task}[{holder.task_id}] keeps a permit."
-                notice(invocation, escape_controls(text))
+                notice(invocation, escape_controls(f"{key}A permit is in use by {holder.description}."))
 
 
 def _show(invocation: Invocation, uses: Sequence[tuple[LimitStatus, LimitUse]]) -> None:

@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.message import WaitingState
-from celeriac.console.as_data import task_to_dict
+from celeriac.console.as_data import reason_to_dict, task_to_dict
 from celeriac.console.bulk import BulkPage, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, action, query
@@ -80,6 +80,12 @@ def keys(cluster: Cluster, queue: Name) -> dict[str, Any]:
         {**asdict(each), "first": each.first and task_to_dict(cluster, listed_waiting(each.first))} for each in found
     ]
     return {"keys": rows, "paused": cluster.operations.queues.paused_keys(queue)}
+
+
+@query("queues/why")
+def why(cluster: Cluster, key: Name) -> dict[str, Any]:
+    """Return why the tasks with a key wait, for each of their longest lines."""
+    return {"reasons": [reason_to_dict(reason) for reason in cluster.operations.queues.why(key)]}
 
 
 @action("queues/move", typed=["to"])

@@ -14,7 +14,7 @@ from msgspec.structs import asdict
 
 from celeriac._features.durable.journals.events import wait_id_of
 from celeriac._features.durable.journals.views import JournalEntry
-from celeriac.console.as_data import progress_to_dict
+from celeriac.console.as_data import progress_to_dict, reason_to_dict
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
 from celeriac.console.offers import offers_for_page
@@ -47,10 +47,6 @@ def task(
     found = timeline.task
 
     arguments = cluster.operations.tasks.named_arguments(found.name or "", found.args or "", found.kwargs or "")
-    why = found.why
-    # The task that the reason is about: a member of its call, a failed step of the workflow, a task ahead of this one
-    # with the same key, or else the task whose message was found, which is this task or an earlier step.
-    other_id = why.member_id or why.failed_id or why.first_id or (why.message and why.message.id)
     shown_numbers = {number for row in timeline.rows for number in row.attempts}
 
     return {
@@ -64,7 +60,7 @@ def task(
         "canvas_arguments": found.canvas_arguments,
         "is_group": found.is_group,
         "state": found.state,
-        "why": {"kind": why.kind, "text": why.sentence, "task_id": other_id},
+        "why": reason_to_dict(found.why),
         "progress": progress_to_dict(found.progress),
         "result": found.result,
         "sent_at": found.sent_at,

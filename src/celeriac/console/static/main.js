@@ -11,6 +11,7 @@ import { h, update } from "./dom.js";
 import { restoreFocus, watchFocus } from "./focus.js";
 import { compact, sentence, sum } from "./format.js";
 import { keptSelection } from "./list.js";
+import keyPage from "./pages/key.js";
 import limits from "./pages/limits.js";
 import overview from "./pages/overview.js";
 import { performance, taskStats } from "./pages/performance.js";
@@ -23,7 +24,7 @@ import workflows from "./pages/workflows.js";
 import { guardStaleContent, noteChanges, noteDrawn } from "./stale.js";
 import { badge, card, closeQuestions, empty, estimated, go, icon, ignoreSecondClicks, searchBox, url } from "./widgets.js";
 
-const PAGES = new Map(Object.entries({ overview, tasks, task, performance, "task-stats": taskStats, workflows, queues, queue, workers, schedules, limits }));
+const PAGES = new Map(Object.entries({ overview, tasks, task, performance, "task-stats": taskStats, workflows, queues, queue, key: keyPage, workers, schedules, limits }));
 const SECTIONS = { overview: "Overview", tasks: "Tasks", performance: "Performance", workflows: "Workflows", queues: "Queues", workers: "Workers", schedules: "Schedules", limits: "Limits" };
 const REFRESH_MS = 2000;
 /** A request of a costly page is repeated only after this many times its duration. */

@@ -107,6 +107,11 @@ class LaneSelection:
         if policy.is_durable and policy.limits.shared:
             self._names.update(kept_lane(policy.name, name) for name in names)
 
+    @property
+    def known_names(self) -> set[str]:
+        """The names of those selected lanes that follow from the key alone."""
+        return set(self._names)
+
     def names_in(self, lanes: Lanes, queue: str) -> list[str]:
         """Return the names of the selected lanes. Those that depend on further keys are looked for in the queue."""
         stored = () if self._knows_all_names else lanes.largest_lanes(queue, _SEARCHED_MAX)

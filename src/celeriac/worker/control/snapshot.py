@@ -43,6 +43,8 @@ class ClaimedTask(NamedTuple):
     """The child that is running it."""
     seq: int = 0
     """The node's number of its job."""
+    permits: tuple[str, ...] = ()
+    """The ids of the buckets in which it has a permit."""
 
 
 class PoolUse(NamedTuple):
@@ -105,7 +107,7 @@ def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[s
                 if job.started_at is None:
                     waiting.append(_claimed_task(job, None))
                 elif not job.is_left_behind:
-                    running.append(_claimed_task(job, pid, child.id))
+                    running.append(_claimed_task(job, pid, child.id, _permits_of(state, job)))
 
     waiting_count += len(state.backlog)
     waiting += [_claimed_task(job, None) for job in islice(state.backlog, SHOWN_MAX)]
@@ -125,16 +127,32 @@ def take_snapshot(state: EngineState, pids: Mapping[int, int], totals: Mapping[s
     )
 
 
-def _claimed_task(job: InFlightJob, pid: int | None, child: int | None = None) -> ClaimedTask:
+def _permits_of(state: EngineState, job: InFlightJob) -> tuple[str, ...]:
+    """Return the ids of the buckets in which a job has a permit, be it the node's or that of its durable task."""
+    if holder := state.limits.holders.get(job.seq):
+        return holder.buckets
+    return tuple(bucket.id for bucket in state.limits.permits.get(job.seq, ()))
+
+
+def _claimed_task(
+    job: InFlightJob, pid: int | None, child: int | None = None, permits: tuple[str, ...] = ()
+) -> ClaimedTask:
     return ClaimedTask(
-        job.arrival.delivery, job.head, started_at=job.started_at, acked=job.acked, pid=pid, child=child, seq=job.seq
+        job.arrival.delivery,
+        job.head,
+        started_at=job.started_at,
+        acked=job.acked,
+        pid=pid,
+        child=child,
+        seq=job.seq,
+        permits=permits,
     )
 
 
 def task_info(claimed: ClaimedTask, node: str, now: Now) -> dict[str, Any]:
     """Format a task for `active` and `reserved`, with the argument reprs from its message."""
     started_at = None if claimed.started_at is None else now.wall - (now.monotonic - claimed.started_at)
-    return {
+    info = {
         **_described(claimed.head, claimed.delivery.message, node),
         "time_start": started_at,
         "time_ready": ready_at(claimed.delivery.message, claimed.head),
@@ -142,6 +160,7 @@ def task_info(claimed: ClaimedTask, node: str, now: Now) -> dict[str, Any]:
         "delivery_info": _delivery_info(claimed.delivery.message, history_of(claimed.delivery) > 0),
         "worker_pid": claimed.pid,
     }
+    return {**info, "permits": list(claimed.permits)} if claimed.permits else info
 
 
 def _described(head: Head, message: Message, node: str) -> dict[str, Any]:

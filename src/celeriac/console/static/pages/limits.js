@@ -1,6 +1,7 @@
 import { h } from "../dom.js";
-import { number, sentence } from "../format.js";
-import { action, amount, badge, card, changedOr, empty, formAction, meter, table, url } from "../widgets.js";
+import { number, searchWord, sentence } from "../format.js";
+import { whyLink } from "../reasons.js";
+import { action, amount, badge, card, changedOr, empty, formAction, meter, table, time, url } from "../widgets.js";
 
 const DIGEST_CHARS = 8;
 const NOTICES_MAX = 5;
@@ -14,6 +15,24 @@ function runningCell(limit, { digest, running, max_concurrency: most }) {
   if (running === null) return h("span.zero", "–");
   const isSum = limit.by.length > 0 && !digest;
   return isSum ? amount(running) : h("div.progress", h("div.row", `${number(running)} of ${number(most)}`), meter(running / most));
+}
+
+function holderCell({ holders, running }) {
+  const link = ({ task, task_id: id, worker }) => h("div.clip", h("a", { href: url("task", { id }), title: id }, task), h("span.faint", worker ? ` on ${worker}` : ", between two runs"));
+  return [holders.map(link), holders.length > 0 && running > holders.length && h("div.faint", `and ${number(running - holders.length)} more`)];
+}
+
+function statusCell(limit, use) {
+  // The text of a key with several values is no search word.
+  const canAsk = use.is_used_up && use.key !== null && limit.by.length === 1;
+  return [
+    use.is_used_up && badge("Used up", "warn"),
+    " ",
+    use.is_overridden && badge("Changed", "busy"),
+    " ",
+    canAsk && whyLink(searchWord(limit.by[0], use.key)),
+    use.cooldown_until && h("div.faint", "Cooldown ends ", time(use.cooldown_until)),
+  ];
 }
 
 function rateCell({ rate, burst, burst_left: left }) {
@@ -59,18 +78,20 @@ function holderNotices(limit) {
 }
 
 function limitCard(page, limit) {
+  const rows = [limit.use, ...limit.keys];
   const columns = [
     { title: "Key", cell: (use) => keyCell(limit, use) },
     { title: "Rate", class: "number", width: 170, cell: rateCell },
     { title: "Last minute", class: "number", width: 110, cell: (use) => amount(use.starts_last_minute) },
     { title: "At once", class: "number", width: 90, cell: (use) => use.max_concurrency ?? h("span.zero", "–") },
     { title: "Running", width: 130, cell: (use) => runningCell(limit, use) },
-    { title: "Status", width: 190, cell: (use) => [use.is_used_up && badge("Used up", "warn"), " ", use.is_overridden && badge("Changed", "busy")] },
+    rows.some((use) => use.holders.length) && { title: "In use by", cell: holderCell },
+    { title: "Status", width: 190, cell: (use) => statusCell(limit, use) },
     !page.info.read_only && { title: "", width: 160, cell: (use) => actions(page, limit, use) },
   ];
   const tasks = limit.tasks.map((name) => h("a.chip", { href: url("tasks", { tab: "waiting", task: name }), title: name }, name));
   const aside = h("div.actions", tasks, limit.by.length > 0 && change(page, limit, limit.use, true));
-  return card(limit.name, table(columns, [limit.use, ...limit.keys], (use) => use.digest), aside);
+  return card(limit.name, table(columns, rows, (use) => use.digest), aside);
 }
 
 export default {

@@ -2,6 +2,7 @@ import { bulkAction } from "../bulk.js";
 import { chart } from "../charts.js";
 import { h } from "../dom.js";
 import { count, number, searchWord, sentence, span } from "../format.js";
+import { keySearch, whyLink } from "../reasons.js";
 import { action, amount, awaited, badge, card, changedOr, depthCount, empty, formAction, meter, stateStyle, table, tabs, taskCell, time, url } from "../widgets.js";
 
 /** The counts of a queue, each with the tab that lists its tasks. */
@@ -211,10 +212,11 @@ function largestKeys(page, rows) {
     { title: "Its state", width: 150, cell: keyState },
     rows.some((row) => row.weight > 1) && { title: "Weight", class: "number", width: 80, cell: (row) => !row.is_ordered && number(row.weight) },
     { title: "Waiting", class: "number", width: 100, cell: (row) => `${row.is_estimate ? "~" : ""}${number(row.waiting)}` },
+    { title: "", width: 60, cell: ({ key }) => whyLink(key) },
     !page.info.read_only && { title: "", width: 100, cell: ({ key, paused_as: pausedAs }) => pauseKeyButton(page, pausedAs ?? key, pausedAs !== null) },
   ];
   const note = h("p.note", "The keys of fair_by take turns. Under a key of ordered_by, all tasks wait until the first one has ended.");
-  return h("div", { hidden: !rows.length }, rows.length > 0 && card("Keys with the most tasks", [table(columns, rows, (row) => row.name), note]));
+  return h("div", { hidden: !rows.length }, rows.length > 0 && card("Keys with the most tasks", [table(columns, rows, (row) => row.name), note], keySearch()));
 }
 
 export const queue = {

@@ -6,39 +6,11 @@ import { bulkAction } from "../bulk.js";
 import { h } from "../dom.js";
 import { count, dateTime, duration, number, relative, sentence } from "../format.js";
 import { graph } from "../graph.js";
+import { reasonBox } from "../reasons.js";
 import { frames, logLines } from "../runs.js";
 import { timeline } from "../timeline.js";
 import { action, card, historyHint, idLink, progressBar, queueLink, stateBadge, stateStyle, url } from "../widgets.js";
 import { dismissButton } from "./workflows.js";
-
-/** The heading and the colour for each kind of reason. */
-const REASONS = {
-  running: ["Running", "busy"],
-  reserved: ["Waiting for a free slot", "wait"],
-  queued: ["Waiting in its queue", "wait"],
-  not_due: ["Waiting for its time", "wait"],
-  paused: ["Its queue is paused", "warn"],
-  task_paused: ["Its task is paused", "warn"],
-  limited: ["Held back by a limit", "wait"],
-  no_worker: ["No worker", "warn"],
-  unknown_task: ["Unknown task name", "warn"],
-  unfit_call: ["Arguments do not fit", "warn"],
-  suspended: ["Suspended", "wait"],
-  step_waits: ["Waiting to go on", "busy"],
-  in_order: ["Waiting for earlier tasks with its key", "wait"],
-  earlier_step: ["Waiting for an earlier step", "wait"],
-  step_failed: ["A step of its workflow has failed", "bad"],
-  group: ["A group of tasks", "muted"],
-  dead_letter: ["Dead letter", "bad"],
-  superseded: ["Superseded by a later call", "wait"],
-  cancelled: ["Cancelled", "muted"],
-  deleted: ["Deleted", "muted"],
-  not_searched: ["Possibly in a long queue", "wait"],
-  not_found: ["Not found", "muted"],
-};
-
-const ISO_TIME = /\d{4}-\d\d-\d\dT[\d:]{8}\+00:00/g;
-const localTime = (iso) => `${dateTime(Date.parse(iso) / 1000)}, ${relative(Date.parse(iso) / 1000)}`;
 
 /** Whether the page is that of a whole workflow: a durable task that nobody has called, a group, or the last task of a canvas. */
 function isWorkflow({ data: { task, workflow: flow } }) {
@@ -228,12 +200,7 @@ function retrying(page, task) {
   return errorBox(task, task.retrying, { title: `Retrying${placeOf(task.retrying)}${which}`, tone: "warn", button });
 }
 
-function reason({ id, why, progress }) {
-  if (why.kind === "finished") return null;
-  const [title, tone] = REASONS[why.kind];
-  const link = why.task_id && why.task_id !== id && [" ", h("a", { href: url("task", { id: why.task_id }) }, "Open that task")];
-  return h("div.status.why", { class: tone }, h("p", h("b", title)), h("p", why.text.replace(ISO_TIME, localTime), link), progress && progressBar(progress));
-}
+const reason = ({ id, why, progress }) => why.kind !== "finished" && reasonBox(why, id, progress && progressBar(progress));
 
 function head(page, task) {
   const name = task.canvas_name ?? `${task.is_group ? "Group of " : ""}${task.name ?? "Unknown name"}`;

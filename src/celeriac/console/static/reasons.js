@@ -1,0 +1,53 @@
+// The box that says why a task waits, on the page of a task and on that of a key.
+
+import { h } from "./dom.js";
+import { dateTime, relative } from "./format.js";
+import { go, searchBox, url } from "./widgets.js";
+
+/** The heading and the colour for each kind of reason. */
+const REASONS = {
+  running: ["Running", "busy"],
+  reserved: ["Waiting for a free slot", "wait"],
+  queued: ["Waiting in its queue", "wait"],
+  not_due: ["Waiting for its time", "wait"],
+  paused: ["Its queue is paused", "warn"],
+  task_paused: ["Its task is paused", "warn"],
+  limited: ["Held back by a limit", "wait"],
+  no_worker: ["No worker", "warn"],
+  unknown_task: ["Unknown task name", "warn"],
+  unfit_call: ["Arguments do not fit", "warn"],
+  suspended: ["Suspended", "wait"],
+  step_waits: ["Waiting to go on", "busy"],
+  in_order: ["Waiting for earlier tasks with its key", "wait"],
+  earlier_step: ["Waiting for an earlier step", "wait"],
+  step_failed: ["A step of its workflow has failed", "bad"],
+  group: ["A group of tasks", "muted"],
+  dead_letter: ["Dead letter", "bad"],
+  superseded: ["Superseded by a later call", "wait"],
+  cancelled: ["Cancelled", "muted"],
+  deleted: ["Deleted", "muted"],
+  not_searched: ["Possibly in a long queue", "wait"],
+  not_found: ["Not found", "muted"],
+};
+
+const ISO_TIME = /\d{4}-\d\d-\d\dT[\d:]{8}\+00:00/g;
+const localTime = (iso) => `${dateTime(Date.parse(iso) / 1000)}, ${relative(Date.parse(iso) / 1000)}`;
+
+export const keySearch = (key) => searchBox("A key, such as tenant=acme", key, (typed) => typed && go("key", { key: typed }));
+
+export const whyLink = (key) => h("a", { href: url("key", { key }), title: `Why tasks with ${key} wait` }, "Why?");
+
+/** The text of a reason, in which the id of each task that has a permit is a link. */
+function textOf({ text, holder_ids: holderIds }) {
+  const isHolder = (part) => holderIds.includes(part);
+  const parts = text.replace(ISO_TIME, localTime).split(/(?<=\[)([^[\]]+)(?=\])/);
+  return parts.map((part) => (isHolder(part) ? h("a", { href: url("task", { id: part }) }, part) : part));
+}
+
+/** The box of a reason. It links to the task that the reason is about, unless that has `ownId`. */
+export function reasonBox(why, ownId, ...further) {
+  const [title, tone] = REASONS[why.kind];
+  const link = why.task_id && why.task_id !== ownId && [" ", h("a", { href: url("task", { id: why.task_id }) }, "Open that task")];
+  const byKey = why.kind === "not_searched" && h("div.toolbar", "If the task has a key, ask why the tasks with that key wait:", keySearch());
+  return h("div.status.why", { class: tone }, h("p", h("b", title)), h("p", textOf(why), link), byKey, further);
+}

@@ -1,0 +1,99 @@
+"""Where a ready call stands among the others, whether it lacks a slot, and when a rate will let it start.
+
+An answer such as "it is waiting in queue 'mail' (90 ready)" goes on with these parts, as far as they apply:
+
+| Part | Module |
+|---|---|
+| ", as one of 30 with its key; its key has the weight 3" | `turn_reasons.py` |
+| "; 12 of them are ahead of it" | `places.py` |
+| ". All 8 slots of its workers are busy, 2 with its key" | `slot_reasons.py` |
+| ". At this rate it starts in about 9 minutes" | `start_times.py` |
+
+Only a thorough search has the last three, because they count and ask the workers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.message import PeekedMessage
+from celeriac._core.model.ports import Broker
+from celeriac._core.model.ports.lanes import Lane
+from celeriac.result.limit_reasons import HoldingLimits
+from celeriac.result.places import Place, exact_lane, last_in_lane, place_in_lane
+from celeriac.result.slot_reasons import describe_slots
+from celeriac.result.start_times import range_in_words, start_range
+from celeriac.result.turn_reasons import describe_turns
+from celeriac.result.worker_answers import WorkerAnswers
+
+
+class WaitingCall(NamedTuple):
+    """A ready call, with its lane and the limits that hold it up, if it has any."""
+
+    view: PeekedMessage
+    lane: Lane | None
+    limit: HoldingLimits | None
+    is_about_lane: bool
+    """Whether it stands for its whole lane, so that the start of the lane's last call is wanted."""
+
+
+class LineReason(NamedTuple):
+    """A text that begins with its punctuation, and `Reason.starts_in_s`."""
+
+    text: str
+    starts_in_s: tuple[float, float] | None = None
+
+
+def describe_line(
+    app: AppLike, broker: Broker, call: WaitingCall, workers: WorkerAnswers | None, accept: Collection[str]
+) -> LineReason:
+    """Describe what decides when a ready call starts. `workers` is None unless the search is thorough."""
+    message = call.view.message
+    lane = None if message.ordered else call.lane
+    if workers is None:
+        return LineReason(_describe_lane(app, broker, call, lane, accept))
+
+    if lane is not None:
+        assert broker.lanes is not None
+        lane = exact_lane(broker.lanes, message.queue, lane)
+    text = _describe_lane(app, broker, call, lane, accept)
+
+    # Without a lane that could be counted, any number of calls may be ahead.
+    place = None
+    if lane is not None and not lane.is_estimate and broker.lanes is not None:
+        if call.is_about_lane:
+            message, place = last_in_lane(broker.lanes, message, lane)
+        else:
+            place = place_in_lane(broker, call.view, lane)
+            text += _describe_place(place)
+
+    if slots := describe_slots(app, broker, message, workers):
+        text += f". {slots}"
+
+    rate = None if call.limit is None else call.limit.rate
+    starts_in_s = None if rate is None or place is None else start_range(app, broker, message, rate, place, accept)
+    if starts_in_s is not None:
+        subject = "the last of them" if call.is_about_lane and place and place.most else "it"
+        reservation = ", or later if it finds no free slot" if slots else ""
+        text += f". At this rate {subject} starts in {range_in_words(*starts_in_s)}{reservation}"
+    return LineReason(text, starts_in_s)
+
+
+def _describe_lane(app: AppLike, broker: Broker, call: WaitingCall, lane: Lane | None, accept: Collection[str]) -> str:
+    if lane is None:
+        return ""
+    assert broker.lanes is not None
+    size = f"about {lane.waiting}" if lane.is_estimate else str(lane.waiting)
+    takes_turns = ", which takes turns with the other keys" if call.limit is None else ""
+    turns = describe_turns(app, broker.lanes, call.view.message, lane, accept)
+    return f", as one of {size} with its key{takes_turns}{turns}"
+
+
+def _describe_place(place: Place) -> str:
+    if not place.least:
+        return ""
+    amount = str(place.least) if place.least == place.most else f"at least {place.least}"
+    calls = "call with its key is" if place.least == 1 else "calls with its key are"
+    return f"; {amount} {calls} ahead of it"
