@@ -18,7 +18,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.message import PeekedMessage
+from celeriac._core.model.message import Message, PeekedMessage
 from celeriac._core.model.ports import Broker
 from celeriac._core.model.ports.lanes import Lane
 from celeriac.result.limit_reasons import HoldingLimits
@@ -73,12 +73,36 @@ def describe_line(
         text += f". {slots}"
 
     rate = None if call.limit is None else call.limit.rate
-    starts_in_s = None if rate is None or place is None else start_range(app, broker, message, rate, place, accept)
-    if starts_in_s is not None:
-        subject = "the last of them" if call.is_about_lane and place and place.most else "it"
-        reservation = ", or later if it finds no free slot" if slots else ""
-        text += f". At this rate {subject} starts in {range_in_words(*starts_in_s)}{reservation}"
+    if rate is None or place is None:
+        return LineReason(text)
+    starts_in_s = start_range(app, broker, workers, message=message, rate=rate, place=place, accept=accept)
+    if starts_in_s is None:
+        return LineReason(text)
+
+    subject = "the last of them" if call.is_about_lane and place.most else "it"
+    reservation = ", or later if it finds no free slot" if slots else ""
+    text += f". At this rate {subject} starts in {range_in_words(*starts_in_s)}{reservation}"
     return LineReason(text, starts_in_s)
+
+
+def describe_claimed_start(
+    app: AppLike,
+    broker: Broker,
+    message: Message,
+    limit: HoldingLimits,
+    workers: WorkerAnswers,
+    accept: Collection[str],
+) -> LineReason:
+    """Say when a rate lets a call start that a worker holds for it."""
+    if limit.rate is None or broker.lanes is None or message.ordered:
+        return LineReason("")
+
+    place = Place(0, 0, has_urgent=False)
+    found = start_range(app, broker, workers, message=message, rate=limit.rate, place=place, accept=accept)
+    if found is None:
+        return LineReason("")
+    starts_in_s = (0.0, found[1])  # it may have its token already
+    return LineReason(f". At this rate it starts in {range_in_words(*starts_in_s)}", starts_in_s)
 
 
 def _describe_lane(app: AppLike, broker: Broker, call: WaitingCall, lane: Lane | None, accept: Collection[str]) -> str:

@@ -13,6 +13,8 @@ from celeriac._core.model.ports.backlog import ScannedMessage
 from celeriac._core.model.ports.lanes import Lane
 from celeriac._core.monitoring.counts import LANES_MAX
 
+CLAIMED_MAX = 2000
+"""How many claimed messages of a queue are read."""
 _FRONT_MAX = 5000
 """How many ready messages are read for a call whose place the broker cannot count. `why` reads as many to find it."""
 

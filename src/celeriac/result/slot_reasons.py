@@ -6,10 +6,9 @@ from celeriac._client.protocols import AppLike
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Broker
 from celeriac._core.rules.durations import duration_in_words
-from celeriac.result.places import fair_ending
+from celeriac.result.places import CLAIMED_MAX, fair_ending
 from celeriac.result.worker_answers import WorkerAnswers
 
-_CLAIMED_MAX = 2000
 _LONG_RUN_S = 1.0
 _SHARE = "while other keys wait, a key with slower tasks than theirs gets only its share of the slots"
 
@@ -36,7 +35,7 @@ def _describe_share(app: AppLike, broker: Broker, message: Message, workers: Wor
         return ""
 
     assert broker.admin is not None
-    claimed = broker.admin.peek(message.queue, _CLAIMED_MAX, "claimed")
+    claimed = broker.admin.peek(message.queue, CLAIMED_MAX, "claimed")
     own_ids = {view.message.id for view in claimed if fair_ending(view.message.lane) == ending}
     own_calls = [call for call in workers.running().calls if call.id in own_ids]
     if not own_calls:  # short runs, and those of at-most-once tasks, cannot be matched, so this does not mean none

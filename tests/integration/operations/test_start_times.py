@@ -77,6 +77,19 @@ def test_the_range_allows_for_another_task_at_the_same_limit_and_for_priorities(
         assert least_s - 1 <= start_s <= most_s + 1, reason.text
 
 
+def test_the_range_allows_for_the_calls_that_a_worker_holds(app):
+    tasks = [define(app, name, limits=[PROVIDER]) for name in ("deliver", "check")]
+    with Sandbox(app) as sandbox:
+        calls = [task.delay("acme") for _ in range(5) for task in tasks]
+        started_ids = {run.id for run in sandbox.advance(24)}
+        found = reasons_and_starts(app, sandbox, [call for call in calls if call.id not in started_ids], within_s=80)
+
+    assert any("a worker has claimed it" in reason.text for reason, _ in found)
+    for reason, start_s in found:
+        least_s, most_s = reason.starts_in_s
+        assert least_s - 1 <= start_s <= most_s + 1, reason.text
+
+
 def test_the_calls_of_a_paused_key_are_not_ahead(app):
     deliver = define(app, limits=[PROVIDER], fair_by="tenant")
     with Sandbox(app) as sandbox:
