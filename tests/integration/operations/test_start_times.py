@@ -167,6 +167,19 @@ def test_a_key_is_explained_with_the_start_of_its_last_call(app, options, key):
     assert reason.text.endswith("as one of 30 with its key. At this rate the last of them starts in about 5 minutes")
 
 
+def test_a_tenant_whose_calls_wait_for_several_hosts_is_listed_once_with_their_sum(app):
+    deliver = define(app, limits=[HOST], fair_by="tenant")
+    with Sandbox(app) as sandbox:
+        deliver.delay_many([("acme", host) for host in "abc" for _ in range(5)] + [("globex", "d")] * 7)
+        sandbox.advance(1)
+
+        def listed(**options):
+            return [(each.key, each.waiting) for each in app.operations.queues.keys("celery", **options)]
+
+        assert listed() == [("tenant=acme", 12), ("tenant=globex", 6)]
+        assert listed(limit=1) == listed(key="tenant=acme") == [("tenant=acme", 12)]
+
+
 def test_the_command_takes_either_an_id_or_a_key(app, capsys):
     deliver = define(app, limits=[PLAN])
 

@@ -142,6 +142,19 @@ class BrokerBacklogTests(BrokerTestBase):
         thirds = [ids.index(each.message.id) // 400 for each in backlog.sample("q", "ready", 90, 1200)]
         assert [thirds.count(third) for third in range(3)] == [30, 30, 30]
 
+    def test_seek_finds_a_message_that_was_moved_to_one_of_many_lanes(self) -> None:
+        if self.broker.lanes is None:
+            pytest.skip("the broker has no lanes")
+        # A message that a worker moves is stored again, after those of other lanes that were sent later.
+        ids = {f"lane{number}": [new_id() for _ in range(80)] for number in range(40)}
+        for lane in reversed(ids):
+            self.publish(*ids[lane], lane=lane)
+
+        for wanted in (ids["lane0"][79], ids["lane7"][0], ids["lane20"][41], ids["lane39"][63]):
+            cursor = self.backlog.seek("q", "ready", wanted)
+            assert cursor is not None
+            assert wanted in [each.message.id for each in self.backlog.scan("q", "ready", cursor, SEEK_RANGE).messages]
+
     def test_delayed_messages_are_found_by_their_ids(self) -> None:
         backlog = self.backlog
         ids = _numbered(1100)

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.ids import created_at
 from celeriac._core.model.marks.internal_tasks import INTERNAL_TASKS, served_by
 from celeriac._core.model.message import CountLimits, Depth, Message
 from celeriac._core.model.ports.backlog import ScannedMessage, ScanPage
@@ -37,6 +38,11 @@ REQUEST_BYTES_MAX = 2_000_000
 LOOK_BYTES_MAX = 4_000_000
 """`Backlog.next_tasks` stops reading a part of a queue after this many bytes, in a store that has to read whole messages."""
 _QUEUES_READ_FULLY = 4
+
+
+def id_order(task_id: str) -> tuple[float, str]:
+    """Return the key by which ids sort in the order of their creation. A search for an id bisects by it."""
+    return created_at(task_id) or 0.0, task_id
 
 
 def encode_cursor(*numbers: float) -> str:

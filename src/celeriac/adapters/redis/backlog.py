@@ -44,6 +44,7 @@ from celeriac.adapters.base.backlog import (
     change_in_parts,
     decode_cursor,
     encode_cursor,
+    id_order,
     limit_per_queue,
     spread,
     text_in_all,
@@ -195,7 +196,7 @@ class RedisBacklog(Backlog):
 
         def order_at(index: int) -> tuple[float, str]:
             found = decode_envelope(self._shared.call("LINDEX", lists[part], -index - 1) or b"", queue).message.id
-            return created_at(found) or 0.0, found
+            return id_order(found)
 
         index = bisect_left(range(0, lengths[part], _SLACK), (at, task_id), key=order_at) * _SLACK
         return encode_cursor(*_Cursor(part + 1, max(0, index - 2 * _SLACK)))
