@@ -58,13 +58,13 @@ def test_a_call_that_cannot_be_found_by_its_id_is_explained_by_its_key(shop, pag
     page.goto(f"#/task?id={late.id}")
     expect(page.locator(".why")).to_contain_text("Possibly in a long queue")
     look(page, "not-searched")
-    page.get_by_label("A key, such as").fill("tenant=acme")
+    page.get_by_label("Key: tenant").fill("tenant=acme")
     page.keyboard.press("Enter")
     expect(page.locator(".why")).to_contain_text("held back by the limit 'host' for host 'acme.example' (1/m)")
     expect(page.locator(".why")).to_contain_text("At this rate the last of them starts in about")
     look(page, "key")
 
-    page.get_by_label("A key, such as").fill("tennant=acme")
+    page.get_by_label("Key: tenant").fill("tennant=acme")
     page.keyboard.press("Enter")
     expect(page.locator("#page")).to_contain_text("did you mean 'tenant'?")
 

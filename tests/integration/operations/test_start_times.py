@@ -167,6 +167,17 @@ def test_a_key_is_explained_with_the_start_of_its_last_call(app, options, key):
     assert reason.text.endswith("as one of 30 with its key. At this rate the last of them starts in about 5 minutes")
 
 
+def test_a_key_whose_only_waiting_call_is_held_by_a_worker_is_explained(app):
+    deliver = define(app, limits=[PLAN])
+    with Sandbox(app) as sandbox:
+        _, second = [deliver.delay("acme") for _ in range(2)]
+        sandbox.advance(9)
+        (reason,) = app.operations.queues.why("tenant=acme")
+
+    assert reason.message.id == second.id
+    assert reason.text.endswith("a worker has claimed it. At this rate it starts in at most 3 seconds")
+
+
 def test_a_tenant_whose_calls_wait_for_several_hosts_is_listed_once_with_their_sum(app):
     deliver = define(app, limits=[HOST], fair_by="tenant")
     with Sandbox(app) as sandbox:

@@ -33,7 +33,7 @@ const REASONS = {
 const ISO_TIME = /\d{4}-\d\d-\d\dT[\d:]{8}\+00:00/g;
 const localTime = (iso) => `${dateTime(Date.parse(iso) / 1000)}, ${relative(Date.parse(iso) / 1000)}`;
 
-export const keySearch = (key) => searchBox("A key, such as tenant=acme", key, (typed) => typed && go("key", { key: typed }));
+export const keySearch = (key) => searchBox("Key: tenant=acme", key, (typed) => typed && go("key", { key: typed }));
 
 export const whyLink = (key) => h("a", { href: url("key", { key }), title: `Why tasks with ${key} wait` }, "Why?");
 

@@ -17,6 +17,7 @@ from celeriac._core.model.ports.lanes import Lane
 from celeriac.operations.connections import Connections
 from celeriac.operations.waiting.selection import LaneSelection, check_key_names, key_names, select_lanes
 from celeriac.result.diagnosis import Explainer, Reason
+from celeriac.result.places import CLAIMED_MAX
 
 _EXPLAINED_MAX = 3
 _SEARCHED_MAX = 1000
@@ -28,12 +29,27 @@ def explain_key(connections: Connections, lanes: Lanes, key: str) -> Sequence[Re
     check_key_names(connections, key)
     selection = select_lanes(connections, key)
 
-    depths = connections.admin().depth_up_to((), CountLimits())
+    depths = connections.admin().depth_up_to((), CountLimits(claimed=1))
     found = [(depth.queue, lane) for depth in depths for lane in _lanes_of(connections, lanes, depth.queue, selection)]
     found.sort(key=lambda each: -each[1].waiting)
 
     explainer = Explainer(connections.app, connections.broker(), ids=(), before=(), is_thorough=True)
-    return [explainer.describe_lane(queue, lane) for queue, lane in found[:_EXPLAINED_MAX]]
+    if found:
+        return [explainer.describe_lane(queue, lane) for queue, lane in found[:_EXPLAINED_MAX]]
+
+    # A worker holds the next call of a limit for a while, so a key with few calls may have none in a lane.
+    queues = [depth.queue for depth in depths if depth.claimed]
+    claimed = (view for queue in queues for view in connections.admin().peek(queue, CLAIMED_MAX, "claimed"))
+    for view in (view for view in claimed if _is_selected(view.message.lane, selection)):
+        reason = explainer.describe_lane(view.message.queue, Lane(view.message.lane, waiting=1, first=view))
+        if reason.kind != "running":
+            return [reason]
+    return []
+
+
+def _is_selected(lane: str, selection: LaneSelection) -> bool:
+    # The lane of a limit's key is divided among the fair lanes that its calls come from.
+    return selection.has(lane) or selection.has(enclosing_limit(lane))
 
 
 def _lanes_of(connections: Connections, lanes: Lanes, queue: str, selection: LaneSelection) -> Iterator[Lane]:
@@ -43,8 +59,7 @@ def _lanes_of(connections: Connections, lanes: Lanes, queue: str, selection: Lan
 
     if any(_has_further_keys(policy, selection) for policy in policies):
         longest = [lane.name for lane in lanes.count_lanes(queue, _SEARCHED_MAX).lanes]
-        # The lane of a limit's key is divided among the fair lanes that its calls come from.
-        selected = [name for name in longest if selection.has(name) or selection.has(enclosing_limit(name))]
+        selected = [name for name in longest if _is_selected(name, selection)]
         names.update(selected[:_EXPLAINED_MAX])
 
     described = (lanes.lane(queue, name) for name in sorted(names))

@@ -9,7 +9,7 @@ function answer(page) {
   if (!page.data.why || page.errors.why) return awaited(page.errors.why);
 
   const { reasons } = page.data.why;
-  if (!reasons.length) return empty("No task with this key waits for its turn", "Claimed and delayed tasks are not examined.");
+  if (!reasons.length) return empty("No task with this key waits for its turn", "Running and delayed tasks are not examined.");
   return reasons.map((why) => reasonBox(why));
 }
 

@@ -17,8 +17,9 @@ function runningCell(limit, { digest, running, max_concurrency: most }) {
   return isSum ? amount(running) : h("div.progress", h("div.row", `${number(running)} of ${number(most)}`), meter(running / most));
 }
 
-function holderCell({ holders, running }) {
-  const link = ({ task, task_id: id, worker }) => h("div.clip", h("a", { href: url("task", { id }), title: id }, task), h("span.faint", worker ? ` on ${worker}` : ", between two runs"));
+function holderLinks({ holders, running }) {
+  const title = ({ task, task_id: id, worker }) => `${task}[${id}] ${worker ? `on ${worker}` : "between two runs"}`;
+  const link = (holder) => h("div.clip", h("span.faint", "In use by "), h("a", { href: url("task", { id: holder.task_id }), title: title(holder) }, holder.task));
   return [holders.map(link), holders.length > 0 && running > holders.length && h("div.faint", `and ${number(running - holders.length)} more`)];
 }
 
@@ -32,6 +33,7 @@ function statusCell(limit, use) {
     " ",
     canAsk && whyLink(searchWord(limit.by[0], use.key)),
     use.cooldown_until && h("div.faint", "Cooldown ends ", time(use.cooldown_until)),
+    holderLinks(use),
   ];
 }
 
@@ -78,20 +80,18 @@ function holderNotices(limit) {
 }
 
 function limitCard(page, limit) {
-  const rows = [limit.use, ...limit.keys];
   const columns = [
     { title: "Key", cell: (use) => keyCell(limit, use) },
     { title: "Rate", class: "number", width: 170, cell: rateCell },
     { title: "Last minute", class: "number", width: 110, cell: (use) => amount(use.starts_last_minute) },
     { title: "At once", class: "number", width: 90, cell: (use) => use.max_concurrency ?? h("span.zero", "–") },
     { title: "Running", width: 130, cell: (use) => runningCell(limit, use) },
-    rows.some((use) => use.holders.length) && { title: "In use by", cell: holderCell },
     { title: "Status", width: 190, cell: (use) => statusCell(limit, use) },
     !page.info.read_only && { title: "", width: 160, cell: (use) => actions(page, limit, use) },
   ];
   const tasks = limit.tasks.map((name) => h("a.chip", { href: url("tasks", { tab: "waiting", task: name }), title: name }, name));
   const aside = h("div.actions", tasks, limit.by.length > 0 && change(page, limit, limit.use, true));
-  return card(limit.name, table(columns, rows, (use) => use.digest), aside);
+  return card(limit.name, table(columns, [limit.use, ...limit.keys], (use) => use.digest), aside);
 }
 
 export default {
