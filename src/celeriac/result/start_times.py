@@ -139,7 +139,7 @@ def _wait_for_slower_rates_s(
 class _Turns:
     """Counts the calls that start before one call, given its place in its lane and the rivals of that lane.
 
-    The lanes of one fair lane share its turn. The *siblings* of the call's lane are those of its own fair lane.
+    The lanes whose calls come from one fair lane share the turn of that lane.
 
     But where the calls of one task and key come from several fair lanes, a worker may give them one turn together, in
     which their lanes take turns. The *neighbours* of the call's lane are those with its task and key. Each end of the
@@ -159,7 +159,7 @@ class _Turns:
         rounds = place.least // self._weight_of(self._own)
 
         by_fair_lane = _sum_of_shares(
-            [each for each in peers if not self._is_sibling(each)],
+            [each for each in peers if not self._has_same_fair_lane(each)],
             group_of=lambda each: fair_ending(each.first.lane) or each.first.lane,
             turns_of=lambda each: rounds * self._least_weight_of(each),
         )
@@ -174,8 +174,8 @@ class _Turns:
         """Return how many calls may start first, if this many of its own lane do."""
         rivals = [each for each in rivals if not self._is_behind(each)]
 
-        siblings = [each for each in rivals if self._is_sibling(each)]
-        of_fair_lane = ahead + sum(self._share(each, ahead + 1) for each in siblings)
+        sharing_turn = [each for each in rivals if self._has_same_fair_lane(each)]
+        of_fair_lane = ahead + sum(self._share(each, ahead + 1) for each in sharing_turn)
         rounds = ceil((of_fair_lane + 1) / self._least_weight_of(self._own))
 
         neighbours = [each for each in rivals if self._is_neighbour(each)]
@@ -207,7 +207,7 @@ class _Turns:
         own, first = self._own.first, rival.first
         return first.queue == own.queue and self._urgency_of(first.priority) < self._urgency_of(own.priority)
 
-    def _is_sibling(self, rival: Rival) -> bool:
+    def _has_same_fair_lane(self, rival: Rival) -> bool:
         ending = fair_ending(self._own.first.lane)
         return bool(ending) and fair_ending(rival.first.lane) == ending
 

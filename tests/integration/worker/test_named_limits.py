@@ -60,7 +60,9 @@ def test_limits_are_shared_explained_changed_and_outlast_a_kill(cluster, tmp_pat
     summaries = [jobs.summarize.delay("open") for _ in range(3)]
     eventually(lambda: len(lines(runs)) == 4)
     globex = jobs.translate.delay("globex")
-    eventually(lambda: "held back by the limit 'provider' (200/s, 2 at a time);" in why(globex))
+    eventually(lambda: "held back by the limit 'provider' (200/s, 2 at a time), which is in use by" in why(globex))
+    holder_ids = set(operations.tasks.why(globex.id).holder_ids)
+    assert len(holder_ids & {summary.id for summary in summaries}) == 2
     use = operations.limits.use("provider")
     assert (use.running, use.is_used_up) == (2, True)
     assert [key.key for key in operations.limits.get("per customer").keys] == ["acme"]
