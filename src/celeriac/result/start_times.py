@@ -30,6 +30,8 @@ from celeriac.result.worker_answers import WorkerAnswers
 
 _MARGIN_S = 2.0
 """The upper end allows this much for a worker to claim the call and ask for its token."""
+_SPARE_ROUNDS = 1
+"""Each end allows for this many further rounds, because a turn may be under way and the order of turns can change."""
 _ABOUT_SHARE = 0.2
 """Ends that differ by at most this share of the later one are given as one time."""
 
@@ -156,7 +158,7 @@ class _Turns:
         if place.has_urgent:  # no other lane gets a turn while those calls start, and their number is not known
             return place.least
         peers = [each for each in sure_rivals if self._is_peer(each)]
-        rounds = place.least // self._weight_of(self._own)
+        rounds = max(0, place.least // self._weight_of(self._own) - _SPARE_ROUNDS)
 
         by_fair_lane = _sum_of_shares(
             [each for each in peers if not self._has_same_fair_lane(each)],
@@ -176,7 +178,7 @@ class _Turns:
 
         sharing_turn = [each for each in rivals if self._has_same_fair_lane(each)]
         of_fair_lane = ahead + sum(self._share(each, ahead + 1) for each in sharing_turn)
-        rounds = ceil((of_fair_lane + 1) / self._least_weight_of(self._own))
+        rounds = ceil((of_fair_lane + 1) / self._least_weight_of(self._own)) + _SPARE_ROUNDS
 
         neighbours = [each for each in rivals if self._is_neighbour(each)]
         of_task_and_key = ahead + sum(self._share(each, rounds * self._weight_of(each)) for each in neighbours)
