@@ -1,6 +1,7 @@
 import { h } from "../dom.js";
-import { number, sentence } from "../format.js";
-import { action, amount, badge, card, changedOr, empty, formAction, meter, table, url } from "../widgets.js";
+import { number, searchWord, sentence } from "../format.js";
+import { whyLink } from "../reasons.js";
+import { action, amount, badge, card, changedOr, empty, formAction, meter, table, time, url } from "../widgets.js";
 
 const DIGEST_CHARS = 8;
 const NOTICES_MAX = 5;
@@ -14,6 +15,26 @@ function runningCell(limit, { digest, running, max_concurrency: most }) {
   if (running === null) return h("span.zero", "–");
   const isSum = limit.by.length > 0 && !digest;
   return isSum ? amount(running) : h("div.progress", h("div.row", `${number(running)} of ${number(most)}`), meter(running / most));
+}
+
+function holderLinks({ holders, running }) {
+  const title = ({ task, task_id: id, worker }) => `${task}[${id}] ${worker ? `on ${worker}` : "between two runs"}`;
+  const link = (holder) => h("div.clip", h("span.faint", "In use by "), h("a", { href: url("task", { id: holder.task_id }), title: title(holder) }, holder.task));
+  return [holders.map(link), holders.length > 0 && running > holders.length && h("div.faint", `and ${number(running - holders.length)} more`)];
+}
+
+function statusCell(limit, use) {
+  // The text of a key with several values is no search word.
+  const canAsk = use.is_used_up && use.key !== null && limit.by.length === 1;
+  return [
+    use.is_used_up && badge("Used up", "warn"),
+    " ",
+    use.is_overridden && badge("Changed", "busy"),
+    " ",
+    canAsk && whyLink(searchWord(limit.by[0], use.key)),
+    use.cooldown_until && h("div.faint", "Cooldown ends ", time(use.cooldown_until)),
+    holderLinks(use),
+  ];
 }
 
 function rateCell({ rate, burst, burst_left: left }) {
@@ -65,7 +86,7 @@ function limitCard(page, limit) {
     { title: "Last minute", class: "number", width: 110, cell: (use) => amount(use.starts_last_minute) },
     { title: "At once", class: "number", width: 90, cell: (use) => use.max_concurrency ?? h("span.zero", "–") },
     { title: "Running", width: 130, cell: (use) => runningCell(limit, use) },
-    { title: "Status", width: 190, cell: (use) => [use.is_used_up && badge("Used up", "warn"), " ", use.is_overridden && badge("Changed", "busy")] },
+    { title: "Status", width: 190, cell: (use) => statusCell(limit, use) },
     !page.info.read_only && { title: "", width: 160, cell: (use) => actions(page, limit, use) },
   ];
   const tasks = limit.tasks.map((name) => h("a.chip", { href: url("tasks", { tab: "waiting", task: name }), title: name }, name));
