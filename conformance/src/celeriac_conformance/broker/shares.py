@@ -170,6 +170,16 @@ class BrokerShareTests(LaneTestBase):
         assert [{name[1] for name in got[at : at + 4]} for at in (0, 4, 8)] == [set("-xyz")] * 3
         assert [name[2] for name in got] == [*"000011112222"]
 
+    def test_sublanes_take_turns_although_every_other_message_is_handed_back(self) -> None:
+        # A worker does this to a slow key that has its share of the slots.
+        self.share(*_many("ax", 10), *_many("ay", 10))
+        got = []
+        for _ in range(8):
+            (surplus,) = self.claimed(1, limit=1)
+            self.settle(surplus.receipt, Requeue())
+            got += self.served(1)
+        assert Counter(name[1] for name in got) == {"x": 4, "y": 4}
+
     @pytest.mark.parametrize(("large", "small"), ["xz", "zx", "-y", "y-"])
     @pytest.mark.parametrize("limit", [1, 4])
     def test_a_small_sublane_passes_a_large_one(self, large: str, small: str, limit: int) -> None:
