@@ -15,12 +15,10 @@ from collections import Counter
 from math import inf
 
 from celeriac._core.engine.crowds import HOLD_S, crowd_wanted, crowd_with_suspended, full_crowd, held_max
-from celeriac._core.engine.effects import SkipLanes
 from celeriac._core.engine.events import Delivered, Now
+from celeriac._core.engine.lane_skips import announce_skips
 from celeriac._core.engine.limiter import Limiter, LimitState, Reopening, SuspendedLimiters
 from celeriac._core.engine.state import EPSILON_S, EngineOutput, EngineState, InFlightJob
-from celeriac._core.limits.lanes import ORDER
-from celeriac._core.model.message import Priority
 
 _RESUME_S = 0.02
 """The time that resumed limiters get to claim a message, before more are resumed. Their lanes may be empty."""
@@ -91,12 +89,8 @@ def update_lanes(state: EngineState, now: Now, out: EngineOutput) -> None:
         _resume_next(state, counts, now_s)
 
     if limits.changed_lanes:
-        changed_lanes = frozenset(limits.changed_lanes)
+        announce_skips(state, limits.changed_lanes, out)
         limits.changed_lanes.clear()
-        skipped = frozenset(lane for lane in changed_lanes if lane in limits.skipped)
-        skipped = skipped.difference(*limits.holder_lanes.values())
-        up_to: dict[str, Priority] = {lane: limits.skipped[lane] for lane in skipped if not lane.startswith(ORDER)}
-        out.effects.append(SkipLanes(skipped, reopened=changed_lanes - skipped, up_to=up_to))
     if limits.reopenings:
         limits.wake_at = min(limits.wake_at, limits.reopenings[0].at)
 
