@@ -7,9 +7,18 @@ from random import Random
 import pytest
 
 from celeriac._core.engine import events as ev
-from celeriac._core.limits.lanes import SUBLANE_HEADER, rule_lane
+from celeriac._core.limits.lanes import (
+    SUBLANE_HEADER,
+    fair_key_of,
+    kept_lane,
+    lane_weights,
+    lane_within,
+    limit_lane,
+    pause_lane,
+    rule_lane,
+)
 from celeriac._core.model.calls.policy import KeyArgument, SharedLimit, TaskLimits, TaskPolicy
-from support.simulated_lanes import FAIR, IDLE_POOL, Cluster, Node
+from support.simulated_lanes import FAIR, IDLE_POOL, ORDERED, Cluster, Node
 
 pytestmark = pytest.mark.slow
 
@@ -422,3 +431,21 @@ def test_three_slow_tenants_of_fifty_get_one_slot_each_on_three_workers(make):
     used = slots_used(cluster, 4)
     assert all(used[f"slow-{number}"] <= 3.01 for number in range(3))
     assert sum(used.values()) > 17
+
+
+def test_all_lanes_of_a_key_have_one_share_and_other_lanes_have_none():
+    fair = rule_lane(FAIR, ("acme",), {})
+    limits = [limit_lane("t", ""), limit_lane("t", "host")]
+    own = [fair, kept_lane("t", fair), *(lane_within(limit, fair) for limit in limits)]
+    others = [
+        "",
+        *limits,
+        pause_lane("t"),
+        kept_lane("t"),
+        kept_lane("sixteen.letters_"),
+        rule_lane(ORDERED, ("acme",), {}),
+    ]
+
+    (key,) = set(map(fair_key_of, own))
+    assert lane_weights({fair: 3}).of(key) == 3
+    assert set(map(fair_key_of, others)) == {""}

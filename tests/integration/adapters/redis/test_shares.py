@@ -125,3 +125,12 @@ def test_a_task_is_found_by_its_id_in_any_long_sublane(open_broker):
         cursor = broker.backlog.seek("q", "ready", wanted.id)
         assert cursor is not None
         assert wanted.id in [each.message.id for each in broker.backlog.scan("q", "ready", cursor, 20).messages]
+
+
+@pytest.mark.parametrize("visit", ["005", "005~0050000000000001"], ids=["older worker", "this one"])
+def test_a_claim_goes_on_behind_the_sublane_that_any_worker_has_served(open_broker, outside, visit):
+    broker = open_broker()
+    broker.publish([message("a", number, sublane) for number, sublane in enumerate([4, 5, 5, 6])])
+    (field,) = outside.hkeys("celeriac:1:lanes-visits:q")
+    outside.hset("celeriac:1:lanes-visits:q", field, visit)
+    assert [broker.take(["q"], 1, 0.0)[0].message.id for _ in range(4)] == ["a-3", "a-0", "a-1", "a-2"]
