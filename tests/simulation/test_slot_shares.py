@@ -5,6 +5,7 @@ from contextlib import ExitStack, closing
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from celeriac._core.engine import events as ev
 from celeriac._core.limits.lanes import (
@@ -377,6 +378,28 @@ def test_calls_that_wait_for_a_limit_use_none_of_their_keys_share(make):
     add_node(cluster)
     cluster.run(3)
     assert slots_used(cluster, 7)["slow"] == pytest.approx(2, rel=0.2)
+
+
+def test_an_urgent_slow_key_gets_every_slot_while_both_keys_wait_for_a_lock(make):
+    def run_s(task, key):
+        return by_name(task, key if task == "export" else "hanging")
+
+    others = [TaskPolicy("export", lane=FAIR), replace(limited(concurrency_max=1), name="other")]
+    cluster = make({"medium": 1}, limited(concurrency_max=1), run_s, others=others)
+    add_node(cluster, 1)  # which keeps the lock
+    cluster.run(0.1)
+    add_node(cluster)
+    for key in ("slow", "quick"):
+        cluster.send([key], "export")
+    cluster.run(1.1)
+
+    send(cluster, "slow", 1, host="medium")
+    cluster.send(["quick"], "other", kwargs={"host": "medium"})
+    cluster.run(0.1)
+    cluster.send(["slow"] * 30, "export", priority=9)
+    cluster.send(["plain"] * 30, "free")
+    cluster.run(0.5)
+    assert slots_used(cluster, 3)["slow"] > 3.7
 
 
 def test_a_rate_that_binds_is_used_up_and_keeps_the_weights(make):
