@@ -402,6 +402,30 @@ def test_an_urgent_slow_key_gets_every_slot_while_both_keys_wait_for_a_lock(make
     assert slots_used(cluster, 3)["slow"] > 3.7
 
 
+@pytest.mark.parametrize("seed", range(44, 52))
+def test_every_call_runs_once_with_random_limits_priorities_and_run_times(make, seed):
+    chance = Random(seed)
+    means_s = {key: chance.choice([0.02, 0.1, 0.4, 1.5]) for key in "abcd"[: chance.randint(2, 4)]}
+    rate = limited(chance.choice([2, 10, 40]), by=chance.choice([HOST, ()]))
+    task = chance.choice([rate, limited(concurrency_max=chance.choice([1, 3]))])
+    cluster = make({}, task, lambda _, key: chance.expovariate(1 / means_s[key]))
+    multiplier = chance.choice([None, None, 4])
+    for _ in range(chance.randint(1, 2)):
+        add_node(cluster, chance.choice([2, 4, 8]), prefetch_multiplier=multiplier)
+
+    sent = 0
+    for _ in range(12):
+        count = chance.choice([1, 3, 12])
+        keys = [chance.choice(list(means_s))] * count
+        name = chance.choice(["t", "t", "t", "fair", "free"])
+        cluster.send(keys, name, kwargs={"host": chance.choice("xy")}, priority=chance.choice([None, None, None, 9]))
+        cluster.run(chance.random() * 0.6)
+        sent += count
+
+    cluster.run(100)
+    assert sorted(number for _, what, _, _, number in cluster.log if what == "-") == list(range(sent))
+
+
 def test_a_rate_that_binds_is_used_up_and_keeps_the_weights(make):
     cluster = make({"slow": 100, "quick": 100}, limited(5, by=()))
     add_node(cluster, 8).weigh({"slow": 3})
