@@ -12,11 +12,12 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
-from celeriac import Celeriac, durable
+from celeriac import BundleCounts, Celeriac, durable
+from celeriac.exceptions import NotFound
 from celeriac.result import AsyncResult
 from celeriac.testing import Sandbox
 from support.pairs import Feature, Values, call_options, encryption_settings, task_options
@@ -66,6 +67,10 @@ class Trial:
         """The numbers for which a task that the work has sent has run."""
         self.values_of_calls: dict[int, Any] = {}
         """What the durable caller has got for each number."""
+        self.bundle_name = "first"
+        """The bundle that `send` fills, if the task has that feature."""
+        self.reports: list[BundleCounts] = []
+        """What the `on_end` of the bundles has got."""
         self._items: dict[int, Item] = {}
         self._snoozed: list[Any] = []
         self._in_progress = 0
@@ -74,6 +79,7 @@ class Trial:
             return app.task(name=name, shared=False, **options)(function)
 
         self._receipt = task("receipt", self._note_receipt)
+        self._report = task("report", self._note_report)
         # A called task may be replaced only if both tasks are durable.
         condition = {"durable": True} if Feature.CALLED in features and Feature.REPLACE in features else {}
         self.successor = task("successor", lambda value: {**value, "replaced": True}, **condition)
@@ -176,6 +182,9 @@ class Trial:
     def _note_receipt(self, number: int) -> None:
         self.receipts.append(number)
 
+    def _note_report(self, counts: BundleCounts) -> None:
+        self.reports.append(counts)
+
     def _call(self, number: int) -> Item:
         """The body of the durable caller. Neither its argument nor its value has the item's key."""
         value = durable.call("subject", self.subject.s(self._items[number]), **self.call_options)
@@ -186,11 +195,17 @@ class Trial:
         """Send an item, directly or through a durable task. By default it shares its key and subject with no other."""
         item = {"number": number, "key": key or f"key {number}", "subject": subject or f"subject {number}"}
         item |= {"upload": "usual", **orders}
-        if Feature.CALLED not in self.features:
-            return self.subject.delay(item)
+        with self._block_of_a_send():
+            if Feature.CALLED not in self.features:
+                return self.subject.delay(item)
 
-        self._items[number] = item
-        return self.caller.delay(number)
+            self._items[number] = item
+            return self.caller.delay(number)
+
+    def _block_of_a_send(self) -> AbstractContextManager[object]:
+        if Feature.BUNDLE not in self.features:
+            return nullcontext()
+        return self.app.bundle(self.bundle_name, on_end=self._report.s(), keep_open=True)
 
     @contextmanager
     def backlog(self) -> Iterator[None]:
@@ -359,6 +374,27 @@ def _value_of_a_call(trial: Trial) -> object:
     return trial.worked_on(), trial.values_of_calls.get(1, result.result)
 
 
+def _paused_and_cancelled_bundle(trial: Trial) -> object:
+    results = [trial.send(1, is_busy_once=True), trial.send(2, fails=True)]
+    first = trial.app.bundle(trial.bundle_name)
+    try:
+        first.pause()
+    except NotFound:
+        return "no bundle"
+
+    first.close()
+    trial.sandbox.advance(VALUES.expires_s / 3)
+    during_the_pause = trial.worked_on(), len(trial.reports)
+    first.resume()
+    trial.settle()
+
+    trial.bundle_name = "second"
+    results.append(trial.send(3))
+    trial.app.bundle(trial.bundle_name).cancel()
+    trial.settle()
+    return during_the_pause, sorted(trial.worked_on()), [*map(outcome, results)], trial.reports
+
+
 def _secret_in_the_store(trial: Trial) -> object:
     result = trial.send(1, SECRET, SECRET)
     was_readable = SECRET in trial.stored()
@@ -401,4 +437,16 @@ EFFECTS: Mapping[Feature, Effect] = {
     Feature.REPLACE: Effect(_value_of_a_call, ([1], {"number": 1, "key": "key 1", "replaced": True})),
     Feature.ENCRYPTED: Effect(_secret_in_the_store, (False, 1)),
     Feature.SNOOZE: Effect(_runs_of_a_call, (1, {0}, [1], 1)),
+    Feature.BUNDLE: Effect(
+        _paused_and_cancelled_bundle,
+        (
+            ([], 0),
+            [1, 1, 2],
+            [1, "LookupError", "TaskRevokedError"],
+            [
+                BundleCounts(waiting=0, succeeded=1, failed=1, cancelled=0),
+                BundleCounts(waiting=0, succeeded=0, failed=0, cancelled=1),
+            ],
+        ),
+    ),
 }

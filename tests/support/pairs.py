@@ -1,16 +1,17 @@
-"""Seventeen features of a task, how a program declares each, and which pairs of them are refused.
+"""Eighteen features of a task, how a program declares each, and which pairs of them are refused.
 
 A task can have several features at once, and every pair of them either works or raises an error. The reference page
 ``combinations.md`` has the table for users. This module has the same facts for the tests: the one that checks each cell
 of that page, and those that draw tasks at random.
 
-Most features are options of the decorator, which `task_options` returns. The other five are up to the test:
+Most features are options of the decorator, which `task_options` returns. The other six are up to the test:
 
 - `Feature.CALLED`: a durable task passes the task's signature to `durable.call`, with `call_options`.
 - `Feature.COROUTINE`: the body is ``async def``.
 - `Feature.BATCH`: the decorator is ``app.batch_task``, and the body takes a list of items.
 - `Feature.REPLACE`: the body calls `replace` on its task.
 - `Feature.SNOOZE`: the body returns the `snooze` of its task.
+- `Feature.BUNDLE`: the call, or that of its durable caller, is sent in the block of a bundle.
 
 Some features need something of the app. `Feature.ENCRYPTED` needs `encryption_settings`, `Feature.ATOMIC` needs a broker
 in PostgreSQL or MySQL, and `Feature.ORDERED` needs a broker that keeps an order.
@@ -47,12 +48,13 @@ class Feature(enum.Enum):
     REPLACE = "replace"
     ENCRYPTED = "encrypted"
     SNOOZE = "snooze"
+    BUNDLE = "in a bundle"
 
 
 ALL_PAIRS: tuple[tuple[Feature, Feature], ...] = tuple(itertools.combinations(Feature, 2))
-"""All 136 pairs, each in the order of `Feature`."""
-PAIRS = tuple(pair for pair in ALL_PAIRS if Feature.SNOOZE not in pair)
-"""The 120 pairs that are drawn at random. The drawn tasks do not snooze."""
+"""All 153 pairs, each in the order of `Feature`."""
+PAIRS = tuple(pair for pair in ALL_PAIRS if Feature.SNOOZE not in pair and Feature.BUNDLE not in pair)
+"""The 120 pairs that are drawn at random. The drawn tasks do not snooze, and are in no bundle."""
 
 
 @dataclass(frozen=True)
@@ -97,6 +99,7 @@ def task_options(features: Iterable[Feature], values: Values) -> dict[str, Any]:
         Feature.TIME_LIMIT: {"time_limit": values.time_limit_s},
         Feature.REPLACE: {},
         Feature.SNOOZE: {},
+        Feature.BUNDLE: {},
         Feature.ENCRYPTED: {"serializer": "encrypted"},
     }
     return {name: value for feature in features for name, value in by_feature[feature].items()}

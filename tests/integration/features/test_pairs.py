@@ -95,7 +95,7 @@ def _assert_is_error_of(refusal: Refusal, error: object) -> None:
 
 
 def test_the_table_has_every_pair_and_says_the_same_in_both_halves():
-    assert len(ALL_PAIRS) == 136
+    assert len(ALL_PAIRS) == 153
     assert set(CELLS.values()) == {"yes", "if", "no"}
     assert [CELLS[second, first] for first, second in ALL_PAIRS] == [CELLS[pair] for pair in ALL_PAIRS]
 
