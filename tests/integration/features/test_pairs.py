@@ -228,6 +228,7 @@ def test_a_batch_task_is_refused_an_annotated_option_at_its_first_call(pair: Pai
 
 
 # ---------------------------------------------------------------- conditions that are not met
+# That of `acks_late=False` in a bundle needs a killed worker, and is in bundles/test_workers.py.
 
 
 def test_a_call_of_an_at_most_once_task_is_refused_without_a_timeout(trial_with: OpenTrial):
