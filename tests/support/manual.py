@@ -11,6 +11,8 @@ example runs in an empty folder of its own.
 | `sandbox` | The same without a worker, for a program that uses the test sandbox. |
 | `several brokers` | The same, beside the workers that it starts on three Redis servers. |
 | `not run` | It is an excerpt, or a test of its subject runs it. |
+
+An example with the line ``<!-- builds on: other.md -->`` also gets the first block of that page, which is its program.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ KINDS = ("session", "typed session", "program", "sandbox", "several brokers", "n
 MARKER = re.compile(r"^<!-- examples: (.*) -->$", re.MULTILINE)
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 """A block of code: its language and its text."""
+_BUILDS_ON = re.compile(r"^<!-- builds on: (.*) -->$", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -57,9 +60,16 @@ def name_of(page: Path) -> str:
 
 def examples_on(page: Path) -> list[Example]:
     """Return the examples of a page, in its order."""
-    _unmarked, *parts = MARKER.split(page.read_text(encoding="utf-8"))
+    markdown = _BUILDS_ON.sub(lambda line: _first_block_on(page.parent / line[1]), page.read_text(encoding="utf-8"))
+    _unmarked, *parts = MARKER.split(markdown)
     marked = zip(parts[::2], parts[1::2], strict=True)
     return [Example(page, number, kind, text) for number, (kind, text) in enumerate(marked, start=1)]
+
+
+def _first_block_on(page: Path) -> str:
+    block = BLOCK.search(page.read_text(encoding="utf-8"))
+    assert block, f"{name_of(page)} has no program to build on"
+    return block[0]
 
 
 def examples(*kinds: str) -> list[Example]:

@@ -37,6 +37,7 @@ pytestmark = pytest.mark.slow
         ("import-a-file", ["importer.py"]),
         ("sync-accounts", ["accounts.py"]),
         ("allowed-hours", ["mails.py"]),
+        ("mail-campaign", ["campaigns.py"]),
         ("billing-by-period", ["billing/models.py", "billing/tasks.py", "billing/customers.py"]),
     ],
 )
