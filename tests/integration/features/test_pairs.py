@@ -95,7 +95,7 @@ def _assert_is_error_of(refusal: Refusal, error: object) -> None:
 
 
 def test_the_table_has_every_pair_and_says_the_same_in_both_halves():
-    assert len(ALL_PAIRS) == 136
+    assert len(ALL_PAIRS) == 153
     assert set(CELLS.values()) == {"yes", "if", "no"}
     assert [CELLS[second, first] for first, second in ALL_PAIRS] == [CELLS[pair] for pair in ALL_PAIRS]
 
@@ -228,6 +228,7 @@ def test_a_batch_task_is_refused_an_annotated_option_at_its_first_call(pair: Pai
 
 
 # ---------------------------------------------------------------- conditions that are not met
+# That of `acks_late=False` in a bundle needs a killed worker, and is in bundles/test_workers.py.
 
 
 def test_a_call_of_an_at_most_once_task_is_refused_without_a_timeout(trial_with: OpenTrial):
