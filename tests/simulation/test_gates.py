@@ -250,4 +250,4 @@ def test_a_random_cluster_loses_nothing_and_breaks_no_limit(make, seed):
             assert all(later - earlier >= limit.interval_s - 0.3 for earlier, later in pairwise(times))
     for node in cluster.nodes:
         limits = node.state.limits
-        assert not (node.state.limited or limits.permits or any(bucket.asked for bucket in limits.buckets.values()))
+        assert not any((node.state.limited, limits.permits, *(bucket.asked for bucket in limits.buckets.values())))
