@@ -32,7 +32,7 @@ FEATURE_WORDS = {
     "output": r"^output$|^Output|StreamEvent|eager_pages",
 }
 """Feature -> a pattern for the identifiers that belong to it."""
-LINES_BELOW_MAX = {"atomic": 33, "batches": 12, "bundles": 70, "durable": 145, "equal_calls": 59, "output": 16}
+LINES_BELOW_MAX = {"atomic": 33, "batches": 12, "bundles": 72, "durable": 145, "equal_calls": 59, "output": 16}
 """Feature -> the number of lines in the lower layers that use such an identifier.
 
 These are real rules, such as that the engine does not discard a revoked durable task, and a hook would only hide them.

@@ -251,3 +251,13 @@ def test_a_random_cluster_loses_nothing_and_breaks_no_limit(make, seed):
     for node in cluster.nodes:
         limits = node.state.limits
         assert not any((node.state.limited, limits.permits, *(bucket.asked for bucket in limits.buckets.values())))
+
+
+@pytest.mark.parametrize("tenant_count", [2, 6])
+def test_a_weight_starves_no_tenant_at_two_keys_with_low_rates(make, tenant_count):
+    cluster = make(domains(1), weights=PAID)
+    for tenant in ["paid", *range(1, tenant_count)]:
+        cluster.mail(tenant, spread(2, 100))
+    cluster.run(48)
+
+    assert share_of("paid", cluster.sent(since_s=8)) == pytest.approx(3 / (tenant_count + 2), abs=0.04)

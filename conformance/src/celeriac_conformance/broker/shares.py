@@ -143,6 +143,24 @@ class BrokerShareTests(LaneTestBase):
         for group, order in served.items():
             assert set(order[: len(group)]) == set(order[len(group) : 2 * len(group)]) == group
 
+    @pytest.mark.parametrize("heavy", "abc")
+    def test_weights_hold_under_two_limits_that_each_take_one_message_at_a_time(self, heavy: str) -> None:
+        self.weigh(**{heavy: 3})
+        groups = [{lane_within(f"limit:task:key{at}", _fair_lane(letter)): letter for letter in "abc"} for at in (1, 2)]
+        self.lanes.skip_lanes(frozenset().union(*groups))
+        lanes = [lane for group in groups for lane in group]
+        self.broker.publish([self.message(f"m{at}", lane=lane) for at, lane in enumerate(lanes * 20)])
+
+        served: list[Counter[str]] = [Counter(), Counter()]
+        for _ in range(20):
+            for group, counts in zip(groups, served, strict=True):
+                self.lanes.reopen_lanes(frozenset(group))
+                counts.update(group[each.message.lane] for each in self.claimed(1, limit=1))
+                self.lanes.skip_lanes(frozenset(group))
+
+        for counts in served:
+            assert all(abs(counts[letter] - (12 if letter == heavy else 4)) <= 1 for letter in "abc"), counts
+
     def test_the_lane_of_a_limit_has_the_weight_of_its_fair_lane(self) -> None:
         self.weigh(a=3)
         limited = {letter: lane_within("limit::task:digest", _fair_lane(letter)) for letter in "ab"}

@@ -92,7 +92,7 @@ class LimitRounds(Generic[_Lane]):
         present.has_advanced = True
 
     def give_back(self, source: Hashable, lane: _Lane) -> None:
-        """Record that a lane has not had its turn after all."""
+        """Record that a lane has not had its turn after all, or not all of it."""
         if present := self._round_of(source, lane):
             present.served.discard(lane)
 

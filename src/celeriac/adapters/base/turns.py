@@ -71,6 +71,11 @@ class KeyedTurns(Generic[_Lane]):
         """By source, the lane after which the next claim begins."""
         self.begun: dict[Hashable, tuple[_Lane, int]] = {}
         """By source, the lane whose turn goes on, and how many messages it has had."""
+        self.interrupted: dict[tuple[Hashable, _Lane], int] = {}
+        """The same by source and lane, for a limit's lane that was skipped in its turn while other lanes went on.
+
+        A low rate takes one message at a time. If its turn began anew after each interruption, it would never end.
+        """
         self.next_sublanes: dict[tuple[Hashable, _Lane], int] = {}
         """By source and lane, the sublane from which the next claim searches. The default is 0."""
         self.rounds = LimitRounds(limit_of)
@@ -81,6 +86,7 @@ class KeyedTurns(Generic[_Lane]):
         """The same for its sublane, if its lane had any."""
 
         self._just_before = just_before
+        self._limit_of = limit_of
         self._given_back: dict[Hashable, set[_Lane]] = {}
         """By source, the lanes of the messages that were given back since the last claim."""
 
@@ -92,13 +98,20 @@ class KeyedTurns(Generic[_Lane]):
     def end_turn(self, source: Hashable, lane: _Lane) -> None:
         """Let the lane after this one go next."""
         self.last[source] = lane
-        self.begun.pop(source, None)
+        self._leave_turn(source)
         self._given_back.pop(source, None)
 
     def continue_turn(self, source: Hashable, lane: _Lane, used: int) -> None:
         """Let this lane go next, with a turn in which it has had `used` messages."""
         self.last[source] = self._just_before(lane)
+        self._leave_turn(source)
+        self.interrupted.pop((source, lane), None)
         self.begun[source] = lane, used
+
+    def _leave_turn(self, source: Hashable) -> None:
+        lane, used = self.begun.pop(source, (None, 0))
+        if used and lane is not None and self._limit_of(lane):
+            self.interrupted[source, lane] = used
 
     def give_back(self, source: Hashable, lane: _Lane, message_id: int | str) -> None:
         """Return to the position of a message that was requeued without being started.
@@ -123,15 +136,22 @@ class _Circle(Generic[_Lane, _Row]):
     Args:
         members: They come once around, and are read only as far as they are needed.
         begun: A member and how many messages it has had in its turn. It counts only if that member comes first.
+        used_of: Returns how many messages any other member has had in a turn that was interrupted.
     """
 
-    def __init__(self, members: Iterator[ReadyLane], begun: tuple[_Lane, int] | None = None) -> None:
+    def __init__(
+        self,
+        members: Iterator[ReadyLane],
+        begun: tuple[_Lane, int] | None = None,
+        used_of: Callable[[_Lane], int] | None = None,
+    ) -> None:
         self.filled: dict[_Lane, ReadyLane] = {}
         """The members that were read and are not known to be empty."""
         self._planned: dict[_Lane, int] = {}
         """How many messages the rounds so far have asked of each member."""
         self._unread = members
         self._begun = begun
+        self._used_of = used_of
         self._waiting: deque[_Lane] = deque()
         """The members that have had a turn. They go again once all have been read."""
         self._current: tuple[_Lane, int] | None = None
@@ -168,7 +188,9 @@ class _Circle(Generic[_Lane, _Row]):
             self.filled[member.key] = member
             self._planned[member.key] = 0
             begun, self._begun = self._begun, None
-            return begun if begun is not None and begun[0] == member.key else (member.key, 0)
+            if begun is not None and begun[0] == member.key:
+                return begun
+            return member.key, self._used_of(member.key) if self._used_of else 0
 
         while self._waiting:
             key = self._waiting.popleft()
@@ -215,7 +237,8 @@ class KeyedClaim(Generic[_Lane, _Row]):
 
         if turns.rounds.by_limit:
             lanes = self._unserved_first(lanes)
-        self._lanes: _Circle[_Lane, _Row] = _Circle(self._noting_nested(lanes), turns.begun.get(source))
+        used_of = self._used_before_interruption if turns.interrupted else None
+        self._lanes: _Circle[_Lane, _Row] = _Circle(self._noting_nested(lanes), turns.begun.get(source), used_of)
         self._nested: set[_Lane] = set()
         """The lanes read so far that have sublanes."""
         self._sublanes: dict[_Lane, _Circle[int, _Row]] = {}
@@ -226,6 +249,9 @@ class KeyedClaim(Generic[_Lane, _Row]):
         self._owed: dict[_Lane, int] = {}
         self._received: dict[_Lane, list[_Row]] = {}
         self._sublane_shares: dict[_Lane, dict[int, int]] = {}
+
+    def _used_before_interruption(self, lane: _Lane) -> int:
+        return self._turns.interrupted.get((self._source, lane), 0)
 
     def _unserved_first(self, lanes: Iterator[ReadyLane]) -> Iterator[ReadyLane]:
         """Yield the lanes, but those last that have had their turn in the round of their limit."""
@@ -338,14 +364,20 @@ class KeyedClaim(Generic[_Lane, _Row]):
         turns = self._turns
         lane, used, _ = self._dealt[-1]
         turns.end_turn(self._source, lane)
-        if lane in self._lanes.filled and used + 1 < self._lanes.filled[lane].weight:
+        if turns.interrupted:
+            for served, _, _ in self._dealt:
+                turns.interrupted.pop((self._source, served), None)
+        turn_goes_on = lane in self._lanes.filled and used + 1 < self._lanes.filled[lane].weight
+        if turn_goes_on:
             turns.continue_turn(self._source, lane, used + 1)
 
         if turns.rounds.by_limit:
             for served, used_before, _ in self._dealt:
                 turns.rounds.note_served(self._source, served, begins_turn=not used_before)
+            if turn_goes_on:  # the round must not end before this turn does
+                turns.rounds.give_back(self._source, lane)
 
         turns.used_before |= {self._id_of(row): used for _, used, row in self._dealt if used}
-        for remembered in (turns.used_before, turns.sublane_of, turns.next_sublanes):
+        for remembered in (turns.interrupted, turns.used_before, turns.sublane_of, turns.next_sublanes):
             forget_oldest(remembered)
         return [row for _, _, row in self._dealt]
