@@ -17,7 +17,7 @@ from unittest import mock
 from pydantic import BaseModel
 
 from celeriac import Celeriac, GroupResult, Limit, chord, durable, emit, group
-from celeriac.exceptions import TaskIdConflict
+from celeriac.exceptions import BundleClosed, TaskIdConflict
 from celeriac.operations import TaskFilter, WorkflowFilter
 
 CENTURY = timedelta(days=36_500)
@@ -33,6 +33,8 @@ ROWS = [f"row {number}" for number in range(120)]
 UPLOADS = [("paid", "archive", 6), ("paid", "photo", 2), ("free", "archive", 8)]
 """Tenants with their uploads and numbers of pages, in the order of sending."""
 BUSY_PAGES = 10
+GREETINGS = [(tenant, f"greeting {tenant} {number}") for tenant in ("north", "south") for number in range(2)]
+PARCELS = [(f"city {number % 3}", f"parcel {number}") for number in range(12)]
 EFFECTS = [
     *BOOKINGS,
     *("ready", "urgent", "compressed", "coroutine", "2030-01-02 9.99", "delayed", "retried", "interrupted", "added"),
@@ -49,11 +51,16 @@ EFFECTS = [
     *(f"render {tenant} {upload} {page}" for tenant, upload, count in UPLOADS for page in range(count)),
     *(f"render busy archive {page}" for page in range(BUSY_PAGES)),
     *("look up 1", "write balance", "audit balance", "poll 2", "in+list"),
+    *("open 1", "open 2", "open 3", "open bundle: 0 waiting, 4 succeeded, 0 failed, 0 cancelled"),
+    *(name for _, name in GREETINGS + PARCELS),
+    "paused bundle: 0 waiting, 5 succeeded, 0 failed, 0 cancelled",
 ]
 BUDGET = Limit("budget", rate="1/s", cost="tokens", by="account")
 LOOKUPS = Limit("lookups", rate="1/d", burst=18_000, cost="count")
 """The stored part of its burst takes 40 years to be saved up again."""
 ACCOUNT_LOCK = Limit("account lock", max_concurrency=1, by="account")
+CARRIER = Limit("carrier", rate="1/d")
+DEPOT = Limit("depot", rate="100/s", by="city")
 
 app = Celeriac("stored_shop", worker_lease_s=3, result_expires=None, task_failure_expires_s=None)
 app.conf.update(dead_letter_expires_s=None, task_history_expires_s=None, worker_task_history=True)
@@ -132,6 +139,22 @@ def export(tenant):
 @app.task(fair_by="tenant", then_by="upload")
 def render(tenant, upload, page):
     effect(f"render {tenant} {upload} {page}")
+
+
+@app.task(fair_by="tenant")
+def greet(tenant, name):
+    effect(name)
+
+
+@app.task(fair_by="tenant", limits=[CARRIER, DEPOT])
+def post(tenant, city, name):
+    effect(name)
+
+
+@app.task
+def report(counts, name):
+    numbers = ", ".join(f"{counts[state]} {state}" for state in ("waiting", "succeeded", "failed", "cancelled"))
+    effect(f"{name}: {numbers}")
 
 
 @app.task(limits=[LOOKUPS])
@@ -384,6 +407,60 @@ def finish_unfinished_retry():
     assert console.post(action["path"], json={**body, "page": page}).json()["count"] == 1
 
 
+def waiting_in_lanes(prefix):
+    return sum(key.waiting for key in app.operations.queues.keys("celery", limit=100) if key.name.startswith(prefix))
+
+
+def leave_bundles():
+    """One has ended, one is open, and the worker has moved the calls of a paused one out of their tenants' lanes."""
+    with app.bundle("ended bundle", on_end=report.s("ended bundle")):
+        note.delay("ended 0")
+        note.apply_async(["ended 1"], expires=datetime(2020, 1, 1, tzinfo=timezone.utc))
+        join.delay(["not a text", 2])
+    wait_until(lambda: "ended bundle: 0 waiting, 1 succeeded, 1 failed, 1 cancelled" in effects())
+
+    with app.bundle("open bundle", on_end=report.s("open bundle"), keep_open=True) as bundle:
+        note.apply_async(["open 1"], queue=HELD)  # the first call, so the bundle's note waits there too
+        note.apply_async(["open 2"], queue=HELD)
+        note.delay("open 0")
+    wait_until(lambda: bundle.counts()["succeeded"])
+
+    with app.bundle("paused bundle", on_end=report.s("paused bundle"), keep_open=True) as bundle:
+        greet.delay("north", "first greeting")
+    wait_until(lambda: bundle.counts()["succeeded"])
+    bundle.pause()
+    time.sleep(2)  # until the worker knows of the pause
+    with app.bundle("paused bundle"):
+        greet.delay_many(GREETINGS)
+    wait_until(lambda: waiting_in_lanes("fair:bundle:") == len(GREETINGS))
+
+
+def release_bundles():
+    """An ended bundle is listed only for 30 days, so this looks on the day after its end, and before another ends."""
+    next_day_at = app.operations.bundles.get("ended bundle").ended_at + 86_400
+    with mock.patch("time.time", lambda: next_day_at):
+        listed = app.operations.bundles.list().bundles
+    assert [(each.name, each.state, each.waiting, each.succeeded, each.failed, each.cancelled) for each in listed] == [
+        ("paused bundle", "paused", len(GREETINGS), 1, 0, 0),
+        ("open bundle", "open", 2, 1, 0, 0),
+        ("ended bundle", "ended", 0, 1, 1, 1),
+    ], listed
+    assert waiting_in_lanes("fair:bundle:") == len(GREETINGS)
+
+    with suppress(BundleClosed), app.bundle("ended bundle"):
+        raise AssertionError("the end of a bundle is forgotten")
+    with app.bundle("open bundle"):
+        note.delay("open 3")
+    app.bundle("paused bundle").resume()
+
+
+def leave_backlog_at_gate():
+    """The first call uses up the shared rate. The others then wait in one lane, whatever their cities."""
+    post.delay("west", "city 0", "first parcel").get(120)
+    post.delay_many(("west", *parcel) for parcel in PARCELS)
+    wait_until(lambda: waiting_in_lanes("limit::stored_shop.post:") == len(PARCELS))
+
+
 def send_work():
     """Needs a running worker, which is to be killed as soon as this returns."""
     operations = app.operations
@@ -400,6 +477,9 @@ def send_work():
         operations.queues.set_weight(f"tenant={tenant}", 3)
     app.schedules.add("yearly", note.s("scheduled"), "0 0 1 1 *")
     time.sleep(2)  # until the worker knows of the pauses
+
+    leave_bundles()
+    leave_backlog_at_gate()
 
     note.apply_async(["ready"], queue=HELD)
     note.apply_async(["urgent"], queue=HELD, priority="high")
@@ -499,6 +579,8 @@ def release_work():
     for account in ("spent", "held"):
         assert operations.limits.use("budget", account).is_used_up
         operations.limits.reset("budget", key=account)
+    release_bundles()
+    operations.limits.set("carrier", rate="100/s")
 
     unique.apply_async(["unique"], queue=HELD)  # a duplicate
     with suppress(TaskIdConflict):
