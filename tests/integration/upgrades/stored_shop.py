@@ -438,7 +438,7 @@ def leave_bundles():
 def release_bundles():
     """An ended bundle is listed only for 30 days, so this looks on the day after its end, and before another ends."""
     next_day_at = app.operations.bundles.get("ended bundle").ended_at + 86_400
-    with mock.patch("time.time", lambda: next_day_at):
+    with mock.patch("time.time", return_value=next_day_at):
         listed = app.operations.bundles.list().bundles
     assert [(each.name, each.state, each.waiting, each.succeeded, each.failed, each.cancelled) for each in listed] == [
         ("paused bundle", "paused", len(GREETINGS), 1, 0, 0),
