@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any, get_args
 
@@ -88,6 +89,7 @@ def test_kills_lose_nothing_and_repeat_no_completion(chaos: Chaos, pool: str, ta
     assert (report["sent"], report["succeeded"] + report["revoked"] + report["given_up"]) == (tasks, tasks)
     assert (report["lost"], report["doubled"], report["wrong_refunds"]) == (0, 0, 0)
     assert [report[name] > 0 for name in ("sent_twice", "revoked", "refunded")] == [workload == "durable"] * 3
+    assert (report["bundles"], report["wrong_bundles"]) == (tasks // 20 if workload == "bundle" else 0, 0)
     assert report["kills_felt"] >= 2
     assert 0 < report["recovery_p50_s"] <= report["recovery_p99_s"] < _RECOVERY_MAX_S
     assert chaos.folders() == []
@@ -308,6 +310,18 @@ def test_the_durable_workload_sends_tasks_twice_and_loses_none() -> None:
     assert report.sent_twice > 0
     assert report.succeeded + report.revoked == 40
     assert [problem.partition(":")[0] for problem in report.problems] == ["nothing is proven"]
+
+
+def test_the_bundle_workload_ends_each_bundle_and_leaves_none_in_the_store(tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/shop.db"
+    outcome = run(ChaosPlan(tasks=50, workers=1, workload="bundle", kill_each_s=3600, backlog=15, url=url))
+    shutil.rmtree(outcome.folder)
+
+    report = outcome.report
+    assert (report.succeeded, report.bundles) == (50, 3)
+    assert [problem.partition(":")[0] for problem in report.problems] == ["nothing is proven"]
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+        assert not [line for line in connection.iterdump() if "bundle" in line or b"-of-chaos".hex().upper() in line]
 
 
 def test_the_backlog_option_bounds_the_number_of_unfinished_tasks() -> None:

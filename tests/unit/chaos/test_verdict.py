@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec import structs
 
-from celeriac_conformance.chaos.tasks import CHARGE, REFUND, SHIP, ChaosTaskRun
+from celeriac_conformance.chaos.tasks import CHARGE, REFUND, SHIP, ChaosTaskRun, OnEndRun
 from celeriac_conformance.chaos.verdict import (
+    BundleEvidence,
     ClaimInterval,
     Completion,
     Evidence,
@@ -152,6 +153,52 @@ def test_a_second_call_or_a_revocation_excuses_one_more_record_and_no_further_ru
     assert _judged(completions=[*_GOOD.completions, again, again], **disturbed) == ["completed twice"]
     runs = [*_GOOD.runs, _run("b", "b2", _OTHER_CHILD, 4.1, 4.2)]
     assert _judged(runs=runs, **disturbed) == ["started again without a warning in the log"]
+
+
+def _counts(succeeded: int, failed: int = 0, waiting: int = 0, cancelled: int = 0):
+    return {"waiting": waiting, "succeeded": succeeded, "failed": failed, "cancelled": cancelled}
+
+
+_ON_END = OnEndRun("end", "x", 6.05, _counts(2))
+_BUNDLE = BundleEvidence("x", ["a", "b"], _counts(2), [_ON_END])
+
+
+@pytest.mark.parametrize(
+    ("changes", "warnings", "fault"),
+    [
+        ({}, 0, ""),
+        ({"on_end_runs": []}, 0, "on_end never came"),
+        ({"on_end_runs": [_ON_END, _ON_END]}, 1, ""),
+        ({"on_end_runs": [_ON_END, _ON_END]}, 0, "on_end came twice"),
+        ({"on_end_runs": [_ON_END, structs.replace(_ON_END, id="other")]}, 1, "on_end came twice"),
+        ({"on_end_runs": [structs.replace(_ON_END, started_at=5.9)]}, 0, "on_end came early"),
+        ({"on_end_runs": [structs.replace(_ON_END, counts=_counts(1, waiting=1))]}, 0, "counted"),
+        ({"counts": _counts(3)}, 0, "counted"),
+        ({"counts": _counts(1, failed=1)}, 0, "counted"),
+        ({"counts": _counts(2, cancelled=1)}, 0, "counted"),
+    ],
+)
+def test_a_bundle_must_count_its_tasks_and_send_on_end_once_after_them(changes, warnings, fault):
+    bundles = [structs.replace(_BUNDLE, **changes)]
+    report = judge(structs.replace(_GOOD, bundles=bundles, warned={"a": 1, "end": warnings}), 10.0)
+    assert (report.bundles, report.wrong_bundles, report.passed) == (1, bool(fault), not fault)
+    assert all(problem.startswith(f"wrong bundles: x ({fault}") for problem in report.problems)
+
+
+@pytest.mark.parametrize(
+    ("ended_at", "counts", "problems"),
+    [
+        (None, _counts(1, failed=1), []),
+        (None, _counts(2), ["wrong bundles"]),
+        (6.0, _counts(1, failed=1), []),
+        (6.0, _counts(2), []),
+    ],
+)
+def test_a_task_that_was_given_up_may_count_as_succeeded_only_if_one_of_its_runs_returned(ended_at, counts, problems):
+    runs_of_a = [_run("a", "a1", _CHILD, 4.0, None)] * 2 + [_run("a", "a2", _OTHER_CHILD, 5.5, ended_at)]
+    finals = {**_GOOD.finals, "a": FinalResult("FAILURE")}
+    bundle = BundleEvidence("x", ["a", "b"], counts, [structs.replace(_ON_END, counts=counts)])
+    assert _judged(runs=[*runs_of_a, _GOOD.runs[2]], finals=finals, bundles=[bundle]) == problems
 
 
 def test_a_task_without_a_final_state_is_lost():

@@ -45,6 +45,7 @@ Examples:
   celeriac chaos --tasks 2000 --workers 2 --kill-each 300ms
   celeriac chaos --workload ordered                  also check the order of the tasks of each key
   celeriac chaos --workload durable                  also send tasks twice, and cancel some
+  celeriac chaos --workload bundle                   also check the counts and on_end of bundles
   celeriac -A proj chaos --tasks 5000                use the broker of proj, with a separate queue
 
 Sends tasks to a separate queue while killing child, node and main processes with SIGKILL.
@@ -58,12 +59,14 @@ out of order     tasks that started before an earlier one of their key was over,
                  tasks that ran a recorded step again
 wrong refunds    durable tasks that were cancelled after their charge and did not refund
                  it, or that refunded in any other case
+wrong bundles    bundles whose counts are not those of their tasks, or whose on_end came
+                 never, twice or early
 restarted        extra runs of tasks that a kill interrupted
 recovery         time from a kill until all of that process's tasks are running again or done
 
 \b
-Exit code: 0 if no task was lost, out of order, wrongly refunded or wrongly completed twice
-and recovery p99 is below --recovery-max; otherwise 1.
+Exit code: 0 if no task was lost, out of order, wrongly refunded or wrongly completed twice,
+no bundle was wrong, and recovery p99 is below --recovery-max; otherwise 1.
 """
 _REFRESH_INTERVAL_S = 0.2
 _DURATION_TYPE = DurationType(may_be_zero=False)
@@ -89,7 +92,7 @@ _COUNT = click.IntRange(min=1)
     type=click.Choice(get_args(Workload)),
     default="plain",
     show_default=True,
-    help="Kind of tasks: independent ones, ones with ordered_by, or durable ones.",
+    help="Kind of tasks: independent ones, ones with ordered_by, durable ones, or calls of bundles.",
 )
 @click.option(
     "--kill-each",
@@ -113,7 +116,7 @@ _COUNT = click.IntRange(min=1)
     "--backlog",
     type=_COUNT,
     metavar="N",
-    help="Maximum number of waiting tasks. [default: all; 20 per slot if durable]",
+    help="Maximum number of waiting tasks. [default: all; 20 per slot if durable or in bundles]",
 )
 @click.option(
     "--recovery-max",
@@ -280,8 +283,9 @@ def _show(invocation: Invocation, plan: ChaosPlan, outcome: ChaosOutcome) -> Non
         ("tasks sent", f"{report.sent:,}", f"{report.sent / max(report.duration_s, 0.001):,.0f} per second"),
         ("lost", f"{report.lost:,}", ""),
         ("completed twice", f"{report.doubled:,}", "allowed: killed before the acknowledgement" * report.may_repeat),
-        *([("out of order", f"{report.out_of_order:,}", "")] if plan.workload != "plain" else ()),
+        *([("out of order", f"{report.out_of_order:,}", "")] if plan.workload in ("ordered", "durable") else ()),
         *(durable_rows if plan.workload == "durable" else ()),
+        *([("wrong bundles", f"{report.wrong_bundles:,}", f"of {report.bundles:,}")] if report.bundles else ()),
         ("restarted", f"{report.runs_more:,}", f"extra runs of {report.repeated:,} tasks"),
         ("given up", f"{report.given_up:,}", "killed three times: dead letters"),
         ("kills", f"{sum(report.kills.values()):,}", f"{kills}; {report.kills_felt} of a process with work"),
@@ -291,7 +295,8 @@ def _show(invocation: Invocation, plan: ChaosPlan, outcome: ChaosOutcome) -> Non
     )
     for title, value, beside in rows:
         is_bad = value != "0" and (
-            title in {"lost", "out of order", "wrong refunds"} or (title == "completed twice" and not report.may_repeat)
+            title in {"lost", "out of order", "wrong refunds", "wrong bundles"}
+            or (title == "completed twice" and not report.may_repeat)
         )
         table.add_row(title, Text(value, style="bold red" if is_bad else ""), Text(beside))
     console = _console(invocation)

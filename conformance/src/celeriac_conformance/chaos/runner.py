@@ -11,6 +11,7 @@ store's audit log and the tasks' own run logs.
 - *Silently repeated*: a task that was restarted more often than the workers logged.
 - *Out of order*: a task that was started before an earlier one of its key was over, or that repeated a recorded step.
 - *Wrong refund*: a durable task that was revoked after its charge and did not refund it, or that refunded in any other case.
+- *Wrong bundle*: a bundle whose counts are not those of its tasks, or whose `on_end` came never, twice or early.
 - *Recovery*: the time from the kill of a process until every task that it held is running again or done; see
   `celeriac_conformance.chaos.verdict.recoveries`.
 """
@@ -44,6 +45,7 @@ from celeriac.adapters.table import AMQP_SCHEMES, BROKERS, broker_row
 from celeriac.app.base import Celeriac
 from celeriac_conformance.chaos.audit.base import AuditLog, RecordEntry
 from celeriac_conformance.chaos.audit.sqlite import SqliteAuditLog
+from celeriac_conformance.chaos.bundles import ChaosBundles
 from celeriac_conformance.chaos.separate_results import BROKERS_WITHOUT_RESULTS, SeparateResultsLog, results_url
 from celeriac_conformance.chaos.tasks import TASKS_OF_POOL, Workload, make_app, owner_id, read_run_logs
 from celeriac_conformance.chaos.verdict import ChaosReport, ClaimInterval, Completion, Evidence, FinalResult, judge
@@ -65,7 +67,7 @@ SUPPORTED_NAMES = "SQLite, PostgreSQL, MySQL, Redis, RabbitMQ, Kafka, Pub/Sub or
 _BATCH = 500
 """Tasks per `app.batch()`, typical of a busy client."""
 _READ = 500
-_DURABLE_PER_SLOT = 20
+_BACKLOG_PER_SLOT = 20
 _SENT_TWICE_SHARE = 0.25
 _CANCELLED_SHARE = 0.25
 """The shares of durable tasks that are sent twice and revoked. A task may be in both."""
@@ -100,7 +102,7 @@ class ChaosPlan(Struct, frozen=True):
     task_s: float = 0.01
     """Mean task duration in seconds. Durations are uniform between zero and twice this value."""
     backlog: int | None = None
-    """Maximum number of sent but unfinished tasks. None sends all tasks at once, unless they are durable."""
+    """Maximum number of sent but unfinished tasks. None sends all tasks at once, unless they are durable or bundled."""
     recovery_max_s: float = 10.0
     stall_timeout_s: float = 60.0
     seed: int = 0
@@ -203,7 +205,8 @@ class _ChaosRun:
             stack.callback(cluster.kill_all)
             cluster.await_ready()
             self._began_at = time.monotonic()
-            producer = _Producer(app, self._ids, self._plan, self._rng.random(), self._audit_log.reply_to)
+            seed = self._rng.random()
+            producer = _Producer(app, self._ids, self._plan, seed, self._audit_log.reply_to, self._bundles(app))
             stack.callback(producer.stop)
             self._kill_until_done(app, cluster, producer)
             duration_s = time.monotonic() - self._began_at
@@ -223,6 +226,9 @@ class _ChaosRun:
                 problems.append(f"{cluster.unexpected_exits} workers exited without being killed")
             return judge(self._evidence(app, cluster, producer, duration_s, problems), self._plan.recovery_max_s)
 
+    def _bundles(self, app: Celeriac) -> ChaosBundles | None:
+        return ChaosBundles(app, self._config.queue, self._ids) if self._plan.workload == "bundle" else None
+
     def _close_audit_log(self, app: Celeriac) -> None:
         # If the store itself failed, that error has already been reported.
         with suppress(CeleriacError):
@@ -230,6 +236,8 @@ class _ChaosRun:
                 self._audit_log.erase(self._config.queue)
                 for ids in batched(self._ids, _READ) if self._plan.workload == "durable" else ():
                     app._celeriac.state_store.open("chaos").delete_many([journal_key(each) for each in ids])
+                if bundles := self._bundles(app):
+                    bundles.erase()
             self._audit_log.close()
             # Otherwise the app's console would list the killed workers as lost.
             for record in app.operations.workers.records() if self._plan.url else ():
@@ -287,6 +295,11 @@ class _ChaosRun:
 
     def _count_waiting(self, app: Celeriac) -> int:
         """Count the messages that are left, without the spent timers of the tasks that have waited for their refunds."""
+        if self._plan.workload == "bundle":  # an audit log may see neither the notes of bundles nor their `on_end`
+            admin = app._celeriac.producer.broker().admin
+            assert admin is not None, "each store that this workload accepts has an admin"
+            return sum(each.ready + each.delayed + each.claimed for each in admin.depth([self._config.queue]))
+
         count = self._audit_log.waiting()
         if not count or self._plan.workload != "durable":
             return count
@@ -305,6 +318,7 @@ class _ChaosRun:
     ) -> Evidence:
         if damage := self._audit_log.damage():
             problems.append(f"the store is damaged: {damage}")
+        bundles = self._bundles(app)
         return Evidence(
             ids=self._ids,
             finals=_final_results_from_replies(self._audit_log.records())
@@ -328,6 +342,7 @@ class _ChaosRun:
             else {},
             sent_twice=frozenset(producer.sent_twice),
             cancelled=frozenset(producer.cancelled),
+            bundles=bundles.evidence(self._folder) if bundles else (),
         )
 
     def _claims(self) -> list[ClaimInterval]:
@@ -416,11 +431,20 @@ class _Disturbance(NamedTuple):
 class _Producer(threading.Thread):
     """Thread that sends all tasks while the workers run. It also sends some durable tasks again, and revokes some."""
 
-    def __init__(self, app: Celeriac, ids: Sequence[str], plan: ChaosPlan, seed: float, reply_to: str) -> None:
+    def __init__(
+        self,
+        app: Celeriac,
+        ids: Sequence[str],
+        plan: ChaosPlan,
+        seed: float,
+        reply_to: str,
+        bundles: ChaosBundles | None,
+    ) -> None:
         super().__init__(name="chaos-sender", daemon=True)
         self._app = app
         self._ids = ids
         self._reply_to = reply_to or None
+        self._bundles = bundles
         self._plan = plan
         self._names = TASKS_OF_POOL[plan.pool]
         self._rng = random.Random(seed)
@@ -429,7 +453,9 @@ class _Producer(threading.Thread):
         self._stopping = threading.Event()
         self._error: BaseException | None = None
         # A durable task continues at the end of the queue, and a long wait there would count as a slow recovery.
-        most = _DURABLE_PER_SLOT * plan.workers * plan.concurrency if plan.workload == "durable" else len(ids)
+        # Bundles take turns, so in a full backlog they would all end in the last moment, when few kills are left.
+        is_bounded = plan.workload in ("durable", "bundle")
+        most = _BACKLOG_PER_SLOT * plan.workers * plan.concurrency if is_bounded else len(ids)
         self._backlog = plan.backlog or most
         self.sent = 0
         self.done = 0
@@ -447,15 +473,22 @@ class _Producer(threading.Thread):
                 end = min(self.sent + _BATCH, self.done + self._backlog, len(self._ids))
                 if end == self.sent:
                     self._stopping.wait(_POLL_S)
-                with self._app.batch():
-                    for number in range(self.sent, end):
-                        self._send(number)
-                        self._plan_disturbances(number)
+                self._send_batch(range(self.sent, end))
                 self.sent = end
                 while self._disturbances and self._disturbances[0].after_done <= self.done:
                     self._disturb(heapq.heappop(self._disturbances))
         except BaseException as exc:  # raised again in the main thread
             self._error = exc
+
+    def _send_batch(self, numbers: range) -> None:
+        if self._bundles is not None:
+            self._bundles.fill(numbers, self._send, self._plan.task_s)
+            return
+
+        with self._app.batch():
+            for number in numbers:
+                self._send(number)
+                self._plan_disturbances(number)
 
     def _send(self, number: int) -> None:
         task = self._app.tasks[self._names[number % len(self._names)]]

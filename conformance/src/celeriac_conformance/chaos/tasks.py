@@ -13,10 +13,11 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal
 
-from msgspec import Struct
+from msgspec import Struct, json
 from msgspec.structs import replace
 
 from celeriac import durable
+from celeriac._features.bundles.ledger import BundleCounts
 from celeriac.app.base import Celeriac
 from celeriac.app.task import Task
 from celeriac_conformance.chaos.separate_results import results_url
@@ -29,6 +30,7 @@ process whose exit also ends the worker.
 """
 BLOCKING = "chaos.work"
 COROUTINE = "chaos.work_async"
+ON_END = "chaos.on_end"
 TASKS_OF_POOL: dict[str, tuple[str, ...]] = {
     "prefork": (BLOCKING,),
     "threads": (BLOCKING,),
@@ -36,13 +38,14 @@ TASKS_OF_POOL: dict[str, tuple[str, ...]] = {
     "mixed": (BLOCKING, COROUTINE),
 }
 """The task names to send, in rotation, for each pool."""
-Workload = Literal["plain", "ordered", "durable"]
-"""The kind of tasks: independent ones, ones with `ordered_by`, or durable ones that charge, sleep and ship."""
+Workload = Literal["plain", "ordered", "durable", "bundle"]
+"""The kind of tasks: independent ones, ones with `ordered_by`, durable ones that charge, sleep and ship, or bundled ones."""
 CHARGE = 0
 SHIP = 1
 REFUND = 2
 """The numbers of a durable task's steps. The refund is its undo, which runs if it is cancelled after its charge."""
 _REFUND_SUFFIX = "-refund"
+_ON_END_LOG = "on-end"
 _KEEP_S = 86400.0
 """Result expiry, longer than any chaos test."""
 
@@ -60,6 +63,15 @@ class ChaosTaskRun(Struct, frozen=True):
     ended_at: float | None = None
     step: int = 0
     """The number of the step, if the task is durable."""
+
+
+class OnEndRun(Struct, frozen=True):
+    """One started run of the `on_end` of a bundle, with the counts that it got."""
+
+    id: str
+    bundle: str
+    started_at: float
+    counts: BundleCounts
 
 
 class RunLog:
@@ -113,6 +125,13 @@ def read_run_logs(folder: str) -> Iterator[ChaosTaskRun]:
         yield from (replace(run, ended_at=ended.get(name)) for name, run in started.items())
 
 
+def read_on_end_runs(folder: str) -> list[OnEndRun]:
+    """Return all runs of `on_end` that were logged in `folder`."""
+    path = Path(folder, _ON_END_LOG)
+    lines = path.read_bytes().splitlines() if path.exists() else []
+    return [json.decode(line, type=OnEndRun) for line in lines]
+
+
 def owner_id(task_id: str) -> str:
     """Return the id under which the work of a task is judged: ``x-7`` both for itself and for its refund, ``x-7-refund``."""
     return task_id.removesuffix(_REFUND_SUFFIX)
@@ -155,6 +174,13 @@ def make_app(url: str, queue: str, folder: str, settings: Mapping[str, Any], wor
     @app.task(name="chaos.refund_async", keep_failures=False)
     async def refund_async(task_id: str, seconds: float) -> str:
         return await await_step(task_id, REFUND, seconds)
+
+    @app.task(name=ON_END, bind=True, keep_failures=False, ignore_result=True)
+    def on_end(self: Task[..., None], counts: BundleCounts, bundle: str, seconds: float) -> None:
+        run = OnEndRun(_id_of(self), bundle, time.monotonic(), counts)
+        with Path(folder, _ON_END_LOG).open("ab", buffering=0) as log:
+            log.write(json.encode(run) + b"\n")
+        time.sleep(seconds)
 
     @app.task(name=BLOCKING, bind=True, **options)
     def work(self: Task[..., str], seconds: float, key: int) -> str:  # noqa: ARG001 - it selects the lane

@@ -18,7 +18,8 @@ from typing import Literal
 from msgspec import Struct
 
 from celeriac._core.model.states import READY_STATES, REVOKED, SUCCESS
-from celeriac_conformance.chaos.tasks import CHARGE, REFUND, SHIP, ChaosTaskRun
+from celeriac._features.bundles.ledger import BundleCounts
+from celeriac_conformance.chaos.tasks import CHARGE, REFUND, SHIP, ChaosTaskRun, OnEndRun
 
 KillKind = Literal["main", "node", "child"]
 CRASHES_MAX = 3
@@ -61,6 +62,15 @@ class FinalResult(Struct, frozen=True):
     run: str = ""
 
 
+class BundleEvidence(Struct, frozen=True):
+    """A bundle with the ids of its tasks, its counts after the test (None if it does not exist), and its `on_end`."""
+
+    name: str
+    ids: Sequence[str]
+    counts: BundleCounts | None
+    on_end_runs: Sequence[OnEndRun]
+
+
 class Evidence(Struct, frozen=True):
     """All observations of a chaos test. All timestamps use the same clock."""
 
@@ -85,6 +95,7 @@ class Evidence(Struct, frozen=True):
     """The durable tasks that were sent a second time."""
     cancelled: frozenset[str] = frozenset()
     """The durable tasks that were revoked, possibly too late."""
+    bundles: Sequence[BundleEvidence] = ()
 
 
 class Recovery(Struct, frozen=True):
@@ -126,6 +137,9 @@ class ChaosReport(Struct, frozen=True):
     refunded: int = 0
     wrong_refunds: int = 0
     """Tasks that were revoked after their charge and did not refund it, or that refunded in any other case."""
+    bundles: int = 0
+    wrong_bundles: int = 0
+    """Bundles with wrong counts, or whose `on_end` came never, twice or before one of their tasks had ended."""
 
     @property
     def passed(self) -> bool:
@@ -143,6 +157,7 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
     lost = [each for each in unrevoked if _is_lost(evidence, each, started.get(each, 0))]
     doubled = [each for each in evidence.ids if completed.get(each, 0) > _completions_max(evidence, each)]
     wrong_refunds = _wrong_refunds(evidence)
+    wrong_bundles = _wrong_bundles(evidence)
     succeeded = sum(final.state == SUCCESS for final in evidence.finals.values())
     out_of_order = _out_of_order(evidence)
     took = recoveries(evidence)
@@ -154,6 +169,7 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
         *_format_problem("started again without a warning in the log", _silent_repeats(evidence, started)),
         *_format_problem("out of order", out_of_order),
         *_format_problem("wrong refunds", wrong_refunds),
+        *_format_problem("wrong bundles", wrong_bundles),
         *_contradictions(evidence, completed),
         *evidence.problems,
     ]
@@ -184,6 +200,8 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
         revoked=len(revoked),
         refunded=len({run.id for run in evidence.runs if run.step == REFUND}),
         wrong_refunds=len(wrong_refunds),
+        bundles=len(evidence.bundles),
+        wrong_bundles=len(wrong_bundles),
     )
 
 
@@ -210,6 +228,45 @@ def _wrong_refunds(evidence: Evidence) -> list[str]:
         if not is_right:
             wrong.append(task_id)
     return wrong
+
+
+def _wrong_bundles(evidence: Evidence) -> list[str]:
+    """Return the names of the bundles that have broken a promise, each with its first fault."""
+    first_ends: dict[str, float] = {}
+    for run in evidence.runs:
+        if run.ended_at is not None:
+            first_ends[run.id] = min(run.ended_at, first_ends.get(run.id, _NEVER))
+
+    faults = {bundle.name: _bundle_fault(evidence, bundle, first_ends) for bundle in evidence.bundles}
+    return [f"{name} ({fault})" for name, fault in faults.items() if fault]
+
+
+def _bundle_fault(evidence: Evidence, bundle: BundleEvidence, first_ends: Mapping[str, float]) -> str:
+    """Describe what is wrong with a bundle, or return "". `first_ends` has the time at which each task first returned."""
+    runs = bundle.on_end_runs
+    if not runs or bundle.counts is None:
+        return "on_end never came"
+
+    # Like any task, `on_end` runs again after a kill. It then has the same id, and a worker logs that.
+    is_repeat_silent = evidence.warned is not None and len(runs) - 1 > evidence.warned.get(runs[0].id, 0)
+    if len({run.id for run in runs}) > 1 or is_repeat_silent:
+        return "on_end came twice"
+
+    on_end_at = min(run.started_at for run in runs)
+    succeeded = [each for each in bundle.ids if each in evidence.finals and evidence.finals[each].state == SUCCESS]
+    if any(first_ends.get(each, _NEVER) > on_end_at for each in succeeded):
+        return "on_end came early"
+
+    # A task is counted before its commit. If it is killed in between and then given up, it stays counted as succeeded.
+    returned_count = sum(each in first_ends for each in bundle.ids)
+    right_counts = [
+        BundleCounts(waiting=0, succeeded=count, failed=len(bundle.ids) - count, cancelled=0)
+        for count in range(len(succeeded), returned_count + 1)
+    ]
+    for counts in (bundle.counts, *(run.counts for run in runs)):
+        if counts not in right_counts:
+            return f"counted {counts}, but {len(succeeded)} of {len(bundle.ids)} succeeded"
+    return ""
 
 
 def _starts(runs: Iterable[ChaosTaskRun]) -> dict[str, int]:

@@ -67,9 +67,10 @@ class Listing:
         if self._backend.sorted is not None:
             self._backend.sorted.write_sorted({self._key(_UNFINISHED + bundle_id.encode()): name.encode()})
 
-    def discard(self, bundle_id: str) -> None:
-        """Undo `add` for a root that does not exist and never will."""
-        self._tidy({}, [self._key(_UNFINISHED + bundle_id.encode())])
+    def discard(self, bundle_id: str, ended_at: float | None = None) -> None:
+        """Undo `add`, and with `ended_at` also `mark_ended`, for a root that does not exist and never will."""
+        parts = [_UNFINISHED] if ended_at is None else [_UNFINISHED, _ended_position(ended_at)]
+        self._tidy({}, [self._key(part + bundle_id.encode()) for part in parts])
 
     def mark_ended(self, bundle_id: str, name: str, ended_at: float) -> None:
         """Move the entry of a bundle whose root has ended. Idempotent."""
