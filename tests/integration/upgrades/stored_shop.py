@@ -61,6 +61,8 @@ LOOKUPS = Limit("lookups", rate="1/d", burst=18_000, cost="count")
 ACCOUNT_LOCK = Limit("account lock", max_concurrency=1, by="account")
 CARRIER = Limit("carrier", rate="1/d")
 DEPOT = Limit("depot", rate="100/s", by="city")
+GATE_LANE = "limit::stored_shop.post:"
+"""How the lane of a tenant's gate begins. That of a city has only one colon after ``limit``."""
 
 app = Celeriac("stored_shop", worker_lease_s=3, result_expires=None, task_failure_expires_s=None)
 app.conf.update(dead_letter_expires_s=None, task_history_expires_s=None, worker_task_history=True)
@@ -445,7 +447,7 @@ def release_bundles():
         ("open bundle", "open", 2, 1, 0, 0),
         ("ended bundle", "ended", 0, 1, 1, 1),
     ], listed
-    assert waiting_in_lanes("fair:bundle:") == len(GREETINGS)
+    wait_until(lambda: waiting_in_lanes("fair:bundle:") == len(GREETINGS))
 
     with suppress(BundleClosed), app.bundle("ended bundle"):
         raise AssertionError("the end of a bundle is forgotten")
@@ -458,7 +460,7 @@ def leave_backlog_at_gate():
     """The first call uses up the shared rate. The others then wait in one lane, whatever their cities."""
     post.delay("west", "city 0", "first parcel").get(120)
     post.delay_many(("west", *parcel) for parcel in PARCELS)
-    wait_until(lambda: waiting_in_lanes("limit::stored_shop.post:") == len(PARCELS))
+    wait_until(lambda: waiting_in_lanes(GATE_LANE) == len(PARCELS))
 
 
 def send_work():
@@ -580,6 +582,7 @@ def release_work():
         assert operations.limits.use("budget", account).is_used_up
         operations.limits.reset("budget", key=account)
     release_bundles()
+    wait_until(lambda: waiting_in_lanes(GATE_LANE))
     operations.limits.set("carrier", rate="100/s")
 
     unique.apply_async(["unique"], queue=HELD)  # a duplicate
