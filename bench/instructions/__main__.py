@@ -13,7 +13,7 @@ from pathlib import Path
 
 from bench import ROOT
 from bench.instructions.counter import InstructionCounter
-from bench.instructions.rows import REDIS_ROWS, ROWS_BY_WORKER, Cost, measure
+from bench.instructions.rows import BUNDLE_ROWS, REDIS_ROWS, ROWS_BY_WORKER, Cost, measure
 from bench.instructions.system import CountedSystem
 from bench.ordinary.measure import extract
 from bench.rabbit_server import RabbitServer, rabbit_program, rabbit_server
@@ -76,7 +76,7 @@ def compare(commit: str, only: Sequence[str], folder: Path) -> dict[str, float]:
     counter = InstructionCounter(folder)
     baseline = extract(commit, folder)
     brokers = select_brokers(only)
-    selected_rows = [row for row in ROWS if row in only] or ROWS
+    selected_rows = [row for row in ROWS if row in only] or [row for row in ROWS if row not in BUNDLE_ROWS]
     print(f"Thousands of instructions for each task, in {commit} and now.")
     print(_LINE.format("", "baseline", "now", "ratio", "system calls", "Redis server"), flush=True)
     ratios = {}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+import os
 import random
 import re
 import sys
@@ -17,7 +19,7 @@ from bench.instructions import tasks
 from celeriac import chain, chord
 
 _BATCH_CALLS = 512
-_WORKFLOW_TASKS = {"chain": 4, "chord": 16}
+_WORKFLOW_TASKS = {"chain": 4, "chord": 16, "bundle": 16}
 _FIRST_ORDER = 100_000
 """All order numbers have the same length."""
 _TEXT_CHARS_MAX = 40
@@ -56,10 +58,15 @@ class Client:
     def __init__(self) -> None:
         self._results: list[Any] = []
         self._ids_by_event: dict[str, set[str]] = defaultdict(set)
+        self._bundle_names = (f"{os.getpid():07}-{number:04}" for number in itertools.count())
 
     def send(self, count: int) -> None:
         for _ in range(count):
             tasks.empty.delay()
+
+    def send_bundle(self, count: int) -> None:
+        with tasks.app.bundle(next(self._bundle_names)):
+            tasks.empty.delay_many([()] * count)
 
     def make_trips(self, count: int) -> None:
         for _ in range(count):
@@ -73,11 +80,16 @@ class Client:
                 self._results += map(_CALLS[row], orders[start : start + _BATCH_CALLS])
 
     def send_workflows(self, row: str, count: int) -> None:
-        """Send chains or chords that have `count` tasks in all."""
+        """Send chains, chords or bundles that have `count` tasks in all."""
         size = _WORKFLOW_TASKS[row]
         for _ in range(count // size):
             steps = [tasks.price.si(_FIRST_ORDER, "EUR") for _ in range(size)]
-            (chain(steps) if row == "chain" else chord(steps[:-1], steps[-1])).delay()
+            if row == "bundle":
+                with tasks.app.bundle(next(self._bundle_names), on_end=steps.pop()):
+                    for step in steps:
+                        step.delay()
+            else:
+                (chain(steps) if row == "chain" else chord(steps[:-1], steps[-1])).delay()
 
     def end_backlog(self, count: int) -> None:
         tasks.report_runs.apply_async((count,), **_CONFIRMED)

@@ -9,15 +9,17 @@ from typing import NamedTuple
 
 from bench.instructions.system import CountedSystem
 
+BUNDLE_ROWS = ("bundle-send", "bundle-run", "bundle")
+"""They are measured only if they are named, because a baseline may have no bundles."""
 ROWS_BY_WORKER = {
-    "-P solo": ("trip", "send", "run", "stored", "traced", "mixed", "chain", "chord", "fair", "limited"),
+    "-P solo": ("trip", "send", "run", "stored", "traced", "mixed", "chain", "chord", "fair", "limited", *BUNDLE_ROWS),
     "-P prefork": ("prefork",),
     "-P asyncio -c 100": ("coroutines",),
     "-P prefork -l info -E": ("usual",),
 }
 """The options of each worker, with the rows that are measured on it."""
-REDIS_ROWS = ("chord", "fair", "limited")
-"""RabbitMQ has no lanes, and ``rpc://`` counts neither chords nor limits."""
+REDIS_ROWS = ("chord", "fair", "limited", *BUNDLE_ROWS)
+"""RabbitMQ has no lanes, and ``rpc://`` counts neither chords, limits nor bundles."""
 _BACKLOG_TASKS = 1024
 _WARM_UP_TASKS = 32
 _SENDS = 256
@@ -43,10 +45,11 @@ def measure(system: CountedSystem, row: str) -> Cost:
     if row == "trip":
         pause_cost = _trips_cost(system, 0)
         return _trips_cost(system, 1).minus(pause_cost)
-    if row == "send":
-        _sends_cost(system, _WARM_UP_TASKS)
-        return _sends_cost(system, _SENDS).per_task(_SENDS)
-    if row in {"chain", "chord"}:
+    if row in {"send", "bundle-send"}:
+        method = "send" if row == "send" else "send_bundle"
+        _sends_cost(system, method, _WARM_UP_TASKS)
+        return _sends_cost(system, method, _SENDS).per_task(_SENDS)
+    if row in {"chain", "chord", "bundle"}:
         _workflows_cost(system, row, _WARM_UP_TASKS)
         return _workflows_cost(system, row, _SENDS).per_task(_SENDS)
     if row == "usual":
@@ -75,10 +78,10 @@ def _trips_cost(system: CountedSystem, count: int) -> Cost:
     return Cost(*map(statistics.median, zip(*costs, strict=True)))
 
 
-def _sends_cost(system: CountedSystem, count: int) -> Cost:
+def _sends_cost(system: CountedSystem, method: str, count: int) -> Cost:
     client = system.counted_client
     system.pause_worker()
-    cost = _cost_of(partial(system.call, client, "send", count), system, [client.pid])
+    cost = _cost_of(partial(system.call, client, method, count), system, [client.pid])
     system.call(system.client, "end_backlog", count)
     system.run_backlog(count)
     return cost
@@ -106,7 +109,10 @@ def _backlog_cost(system: CountedSystem, row: str, count: int) -> Cost:
             system.call(client, "check_log", str(system.log))
 
     system.pause_worker()
-    system.call(client, "send_backlog", "run" if row == "prefork" else row, count)
+    if row == "bundle-run":
+        system.call(client, "send_bundle", count)
+    else:
+        system.call(client, "send_backlog", "run" if row == "prefork" else row, count)
     system.call(client, "end_backlog", count)
     cost = _cost_of(run, system, system.worker_pids)
     if row in {"stored", "usual"}:
