@@ -2,7 +2,7 @@
 
 import pytest
 
-from celeriac._core.limits.buckets import Asker, BucketRecord, Waiter, decide, with_cooldown
+from celeriac._core.limits.buckets import Asker, BucketRecord, Waiter, decide, is_used_up, with_cooldown
 from celeriac._core.model.calls.policy import SharedLimit
 
 NOW = 1000.0
@@ -37,3 +37,11 @@ def test_the_longer_of_two_cooldowns_applies(cooldowns_s):
 )
 def test_a_record_does_not_expire_while_it_has_an_effect(record):
     assert record.keep_s > DAY_S
+
+
+@pytest.mark.parametrize(("starts_per_s", "is_blamed"), [(100, False), (900, True)])
+def test_a_high_rate_is_used_up_between_two_requests_only_if_it_is_reached(starts_per_s, is_blamed):
+    limit = SharedLimit("api", interval_s=0.001)
+    record = BucketRecord(last_at=NOW - 0.02, minute=int(NOW // 60), starts=40 * starts_per_s)
+    assert is_used_up(limit, record, NOW) == is_blamed
+    assert is_used_up(limit, record, NOW - 0.025)
