@@ -248,6 +248,17 @@ class BrokerAdminTests(BrokerTestBase):
         assert self.admin.revive(["a"]) == 1
         assert list(backend.read(["a"])) == [None]
 
+    def test_reviving_a_parked_message_deletes_no_record(self) -> None:
+        self.needs(self.facts.atomic_commit, "shares no store with a backend")
+        backend = self.open_backend()
+        self.bury("by-name", "by-id", verdict=Bury("unknown", parked=True))
+        self.bury("dead")
+        backend.write([record("by-name", "REVOKED"), record("by-id", "FAILURE"), record("dead", "FAILURE")])
+
+        assert self.admin.revive(["by-id", "dead"], parked_tasks=["task-of-by-name"]) == 3
+        states = [each and each.state for each in backend.read(["by-name", "by-id", "dead"])]
+        assert states == ["REVOKED", "FAILURE", None]
+
     def test_dropped_dead_letters_are_gone(self) -> None:
         self.bury("a", "b")
         self.publish("alive")

@@ -243,7 +243,9 @@ def _revive(
     """Requeue dead letters, clearing their crash counts and failure results. Return the queue of each."""
     found = {row.key: row for task_id in ids for row in _dead_rows(conn, _NAMED, task_id, until_at)}
     found.update({row.key: row for task in parked_tasks for row in _dead_rows(conn, "parked and task=?", task)})
-    conn.executemany("delete from result where id=? and state<>'SUCCESS'", [(row.task_id,) for row in found.values()])
+
+    failed_ids = [(row.task_id,) for row in found.values() if not row.parked]
+    conn.executemany("delete from result where id=? and state<>'SUCCESS'", failed_ids)
     return _requeue_dead(conn, found.values())
 
 

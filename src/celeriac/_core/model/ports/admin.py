@@ -104,7 +104,8 @@ class BrokerAdmin(ABC):
         """Return dead letters and failures to their queues and reset their crash counts.
 
         If the broker and the backend share a store, the failure record is deleted in the same operation, so the task is
-        PENDING again.
+        PENDING again. The revival of a parked message, by name or by id, deletes no record. Such a message has stored no
+        failure, and it may be the spent timer of a durable task whose final state has to stay.
 
         Args:
             ids: The task ids to revive.

@@ -48,7 +48,7 @@ end
 table.sort(numbers, function(one, other) return one > other end)
 allow_at_maxmemory(own)
 local moved = 0
-local requeued = {}
+local failed_ids = {}
 local seen = {}
 local unsure = {}
 local for_lanes = {}
@@ -71,9 +71,10 @@ for _, number in ipairs(numbers) do
           requeue(own, list, queue, level, raw)
           notify_pollers(own, list)
         end
-        if not seen[header.task_id] then
+        -- A parked message has stored no failure, so a record under its id is not its own.
+        if not header.is_parked and not seen[header.task_id] then
           seen[header.task_id] = true
-          requeued[#requeued + 1] = header.task_id
+          failed_ids[#failed_ids + 1] = header.task_id
         end
       end
     end
@@ -82,11 +83,11 @@ end
 for at = #for_lanes, 1, -1 do
   to_lane(own, for_lanes[at].queue, as_last(own, for_lanes[at].raw))
 end
-if what == 'revive' and results ~= '' and #requeued > 0 then
+if what == 'revive' and results ~= '' and #failed_ids > 0 then
   if results_db ~= our_db then
     redis.call('SELECT', results_db)
   end
-  for _, id in ipairs(requeued) do
+  for _, id in ipairs(failed_ids) do
     local record = record_at(results .. id)
     if record == REPLACEABLE then
       redis.call('DEL', results .. id)
