@@ -20,7 +20,7 @@ from celeriac import Celeriac, Limit, durable
 from celeriac._core.engine.effects import FreeKeptPermits
 from celeriac._core.model.errors import BackendUnavailable, CeleriacError
 from celeriac._features.durable.journals.holders import OVERDUE_S
-from celeriac._features.durable.journals.store import StoredJournal, find_stored
+from celeriac._features.durable.journals.store import StoredJournal
 from celeriac.testing import Sandbox
 from celeriac.worker.node import kept_permits
 
@@ -111,7 +111,6 @@ class Player:
         self.results = {}
         self.lost = set()
         """The names of the calls whose messages may have been lost."""
-        self.revoked = set()
         self.terminated = set()
         self.in_stretch = {}
         self.last_worker = {}
@@ -358,9 +357,6 @@ class Player:
             self.sandbox._worker_broker().admin.purge("celery")
 
     def park(self, _call):
-        # A worker that lacks a task discards its cancelled messages. Only a timer would continue such a task.
-        self.lost |= self.revoked
-
         with self.killed_in_a_step():
             task = self.app.tasks.pop("holder")
 
@@ -372,7 +368,6 @@ class Player:
         result = self.results[call.name]
         if result.state == "FAILURE":  # it has given up the lock, also if the node has failed it
             self.in_stretch[call.name] = False
-        self.revoked.add(call.name)
         result.revoke(terminate=terminate)
 
     def terminate(self, call):
@@ -407,16 +402,12 @@ class Player:
         self.wait_for({**awaited, **self.probes("probe")})
         self.wait_for(self.probes("last probe"))
 
-    def has_ended(self, result):
-        # The revival of a parked timer deletes the result of a task that has given up, so the journal is asked too.
-        return result.ready() or find_stored(self.app, result.id).journal.is_over
-
     def probes(self, name):
         return {f"{name} {key}": self.plain.delay(key, f"{name} {key}") for key in self.keys}
 
     def wait_for(self, results):
         for turn in range(60):
-            if all(map(self.has_ended, results.values())):
+            if all(result.ready() for result in results.values()):
                 return
 
             self.advance(120)
@@ -429,5 +420,5 @@ class Player:
                     self.tell("terminate", name)
                     self.terminate(self.calls[name])
 
-        unfinished = [name for name, result in results.items() if not self.has_ended(result)]
+        unfinished = [name for name, result in results.items() if not result.ready()]
         self.faults.append(f"blocked: {unfinished}; warned of {self.warnings.task_ids}")

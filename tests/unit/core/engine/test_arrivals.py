@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from celeriac._core.engine.effects import FinalState, LogMessage
+from celeriac._core.engine.events import Delivered
 from celeriac._core.model.message import Ack, Bury, ErrorSummary, Receipt
 from celeriac._core.model.states import FAILURE, REVOKED
 
@@ -52,6 +54,42 @@ def test_a_message_of_unknown_name_is_parked_without_a_record_and_noted_once_a_m
     node.t += 61
     node.deliver("who")
     assert len(node.of(LogMessage)) == 1
+
+
+def deliver_continuation(node, message=None, *, cancelled=True, **head):
+    """Deliver a message that continues a durable task which the node lacks, and return how it is settled."""
+    arrival = node.arrival("who", cancelled=cancelled, **head)
+    message = message or replace(arrival.delivery.message, properties=b'{"celeriac_copy":"1"}')
+    node.handle_events(Delivered((replace(arrival, delivery=replace(arrival.delivery, message=message)),)))
+    return node.item()
+
+
+@pytest.mark.parametrize("options", [{"cancelled": True}, {"cancelled": False, "expires_at": WALL}])
+def test_a_cancelled_or_expired_continuation_of_an_unknown_task_is_parked(node, options):
+    item = deliver_continuation(node, **options)
+    assert (item.verdict.parked, item.final) == (True, None)
+
+
+def test_any_other_cancelled_message_of_an_unknown_task_is_revoked(node):
+    node.deliver("who", cancelled=True)
+    assert (node.item().verdict, node.item().final.state) == (Ack(), REVOKED)
+
+
+@pytest.mark.parametrize(("task_unknown", "wait_s"), [("fail", 60.0), ("park_then_fail", 0.0)])
+def test_a_cancelled_continuation_that_may_not_be_parked_is_revoked(driver, task_unknown, wait_s):
+    item = deliver_continuation(driver(task_unknown=task_unknown, unfit_wait_s=wait_s))
+    assert (item.verdict, item.final.state) == (Ack(), REVOKED)
+
+
+def test_with_park_then_fail_a_cancelled_continuation_is_revoked_after_its_time(driver):
+    node = driver(task_unknown="park_then_fail", unfit_wait_s=60.0)
+    (marked,) = deliver_continuation(node).follow_ups
+    node.t += 59
+    assert deliver_continuation(node, marked).verdict.parked
+
+    node.t += 1
+    item = deliver_continuation(node, marked)
+    assert (item.verdict, item.final.state) == (Ack(), REVOKED)
 
 
 def test_the_memory_of_unknown_names_is_bounded(node):
