@@ -3,6 +3,7 @@
 import pytest
 
 from celeriac._core.model.marks.durable import TIMER_S_MAX
+from celeriac.operations import FailureFilter
 from support.undoing import ORDER_ID, Orders
 
 
@@ -70,9 +71,9 @@ def test_deleting_its_parked_message_ends_a_revoked_call_of_a_removed_task(order
     remove(orders, order)
     orders.cancel(terminate=terminate)
 
-    orders.app.operations.failures.delete(ORDER_ID)
+    orders.app.operations.failures.deleting(FailureFilter(parked=True, task=order.name)).run()
     assert (orders.outcome, parked_ids(orders)) == (("REVOKED", "charge"), set())
 
     orders.sandbox.advance(TIMER_S_MAX + 60)  # the timer of its wait is parked, like any spent timer
-    orders.app.operations.failures.delete(ORDER_ID)
+    orders.app.operations.failures.deleting(FailureFilter(parked=True, task=order.name)).run()
     assert (orders.outcome, parked_ids(orders)) == (("REVOKED", "charge"), set())
