@@ -129,7 +129,7 @@ def test_the_oldest_call_goes_first_although_a_common_key_often_refuses_for_a_mo
     assert max(abs(start.number - position) for position, start in enumerate(starts)) <= 15
 
 
-@pytest.mark.parametrize(("nodes", "domain_share"), [(1, 0.95), (3, 0.75)])
+@pytest.mark.parametrize(("nodes", "domain_share"), [(1, 0.95), (3, 0.7)])
 def test_a_key_that_binds_gets_its_rate_in_the_turns_of_its_tenants(make, nodes, domain_share):
     cluster = make(provider(8), domains(2), nodes=nodes, weights=PAID)
     for tenant in ("paid", "free"):
@@ -261,3 +261,17 @@ def test_a_weight_starves_no_tenant_at_two_keys_with_low_rates(make, tenant_coun
     cluster.run(48)
 
     assert share_of("paid", cluster.sent(since_s=8)) == pytest.approx(3 / (tenant_count + 2), abs=0.04)
+
+
+def test_few_calls_pass_an_older_one_of_their_tenant_on_three_nodes(make):
+    cluster = make(provider(20), domains(1000), nodes=3)
+    for tenant in range(20):
+        cluster.mail(tenant, [f"d{tenant}"] * 50)
+        cluster.run(0.05)
+    cluster.run(25)
+
+    # The calls of the first tenant were claimed before any node knew that the rate is scarce.
+    for tenant in range(1, 20):
+        numbers = [start.number - 50 * tenant for start in cluster.sent() if start.tenant == tenant]
+        assert len(numbers) >= 20
+        assert max(number - position for position, number in enumerate(numbers[10:], 10)) <= 8

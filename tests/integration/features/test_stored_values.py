@@ -58,7 +58,7 @@ VERDICTS = {
         "replacement-active:",
         *("retry-grant:", "unique-call:", "unique-due:", "unique-expiry:", "unique-purge:", "unique-skipped:"),
     },
-    "only shown": {"console:", "history:", "members:", "stats:", "warnings:", "warnings-probe", "workers:"},
+    "only shown": {"console:", "history:", "members:", "stats:", "waits:", "warnings:", "warnings-probe", "workers:"},
 }
 """The last two are what the security guide lists as still possible."""
 TABLES = {"kv": ("key", "value"), "result": ("id", "payload"), "chord_part": ("task_id", "entry")}

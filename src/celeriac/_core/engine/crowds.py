@@ -21,6 +21,8 @@ HELD_MAX = 1024
 _CROWD_MIN = 2
 _CROWD_MAX = 16
 """Bounds on the number of limiters that should hold jobs for one scarce bucket. Twice as many are admitted."""
+_GROWTH = 2
+"""A new gate may hold this many more jobs for each that it has started."""
 
 
 def held_max(state: EngineState, limiter: Limiter, held_count: int, urgency: int, now_s: float) -> int:
@@ -39,10 +41,26 @@ def held_max(state: EngineState, limiter: Limiter, held_count: int, urgency: int
     pace_s = limiter.pace_s(now_s)
     starts = 1 + (HOLD_S - closed_s) / pace_s if pace_s else inf
 
+    if limiter.is_gate and limiter.is_known:
+        starts = min(starts, _starts_of_gate(state, limiter, urgency))
+
     # If suspended limiters wait at the same bucket, this one gets only the jobs of one turn.
     if state.limits.suspended and crowd_with_suspended(state, limiter, urgency) is not None:
         starts = min(starts, max(1, limiter.starts_left))
     return int(min(starts, limiter.concurrency_max, HELD_PER_LIMIT_MAX))
+
+
+def _starts_of_gate(state: EngineState, gate: Limiter, urgency: int) -> float:
+    """Return how many jobs a gate may start within `HOLD_S`, although it may not have observed its pace yet.
+
+    It takes turns with the crowds of its buckets, and further tenants may be about to come. With the whole rate as its pace,
+    each of 20 new gates would hold the jobs of 40 seconds, while later calls of its tenant start on other nodes. So it
+    holds its part of the rate, and begins with one turn, which grows with each start.
+    """
+    weight = state.limits.weights.of(gate.fair_key or "")
+    round_s = max(bucket.interval_s * state.limits.crowds[bucket, urgency] for bucket in gate.buckets)
+    by_rate = 1 + weight * HOLD_S / round_s if round_s else inf
+    return min(by_rate, weight + _GROWTH * (1 + gate.front))
 
 
 def crowd_wanted(bucket: Bucket) -> int:

@@ -39,9 +39,16 @@ def test_a_record_does_not_expire_while_it_has_an_effect(record):
     assert record.keep_s > DAY_S
 
 
-@pytest.mark.parametrize(("starts_per_s", "is_blamed"), [(100, False), (900, True)])
-def test_a_high_rate_is_used_up_between_two_requests_only_if_it_is_reached(starts_per_s, is_blamed):
-    limit = SharedLimit("api", interval_s=0.001)
-    record = BucketRecord(last_at=NOW - 0.02, minute=int(NOW // 60), starts=40 * starts_per_s)
-    assert is_used_up(limit, record, NOW) == is_blamed
-    assert is_used_up(limit, record, NOW - 0.025)
+@pytest.mark.parametrize("rate", [2, 20, 1000])
+@pytest.mark.parametrize(("used_share", "is_blamed"), [(0.1, False), (0.4, False), (0.9, True), (1.0, True)])
+@pytest.mark.parametrize("catch_up_s", [0.0, 0.05])
+def test_a_rate_is_used_up_just_after_a_start_only_if_it_is_reached(rate, used_share, is_blamed, catch_up_s):
+    limit = SharedLimit("api", interval_s=1 / rate)
+    record = BucketRecord()
+    for number in range(12):
+        now = NOW + number / rate / used_share
+        asker = Asker(node="node", line="", now=now, ahead_s=0.02, catch_up_s=catch_up_s)
+        (record,) = decide([limit], [record], asker, wanted=1, waited_s=[0]).records
+
+    assert is_used_up(limit, record, now) == is_blamed
+    assert is_used_up(limit, with_cooldown(record, now, 5), now + 1)
