@@ -274,4 +274,6 @@ def test_few_calls_pass_an_older_one_of_their_tenant_on_three_nodes(make):
     for tenant in range(1, 20):
         numbers = [start.number - 50 * tenant for start in cluster.sent() if start.tenant == tenant]
         assert len(numbers) >= 20
-        assert max(number - position for position, number in enumerate(numbers[10:], 10)) <= 8
+        for number in range(20):
+            earlier = numbers[: numbers.index(number)] if number in numbers else numbers
+            assert sum(other > number for other in earlier) <= 12
