@@ -6,7 +6,7 @@ import signal
 import time
 from pathlib import Path
 
-from celeriac import Celeriac, group
+from celeriac import Celeriac, durable, group
 from celeriac._features.bundles.ledger import Ledger
 
 app = Celeriac("bundle_jobs")
@@ -45,6 +45,19 @@ def hold(name):
 @app.task(acks_late=False)
 def hold_at_most_once(name):
     hold(name)
+
+
+@app.task
+def undo_booking():
+    hold("undo")
+    append("sent", "undone")
+
+
+@app.task(durable=True)
+def book_and_fail():
+    with durable.undo("booking", undo_booking.si()):
+        durable.step("book", int)
+        raise ValueError("no such address")
 
 
 if os.environ.get("CELERY_BROKER_URL", "").startswith("postgres"):

@@ -49,7 +49,7 @@ class NoteResult(Struct, frozen=True):
     on_end: Signature[Any] | None = None
     """The signature to replace itself with."""
     must_wait: bool = False
-    """Whether it has to look again later, because calls of a cancelled bundle still run."""
+    """Whether it has to look again later, because calls or undos of a cancelled bundle still run."""
 
 
 def are_notes_ordered(app: AppLike) -> bool:
@@ -111,6 +111,10 @@ def run_note(app: AppLike, note_id: str, fields: object) -> NoteResult:
             if not note.cancels_running and _has_running_calls(app, root):
                 return NoteResult(must_wait=True)
             root = end_cancelled(ledger, root, note_id)
+        elif ledger.has_waiting(root):
+            break
+        elif root.is_cancelled and _owes_undos(app, root):  # a durable call that has failed no longer counts as waiting
+            return NoteResult(must_wait=True)
         elif (changed := _end_if_done(app, ledger, root, note, note_id)) is not None:
             root = changed
         else:
@@ -133,8 +137,6 @@ def _end_if_done(app: AppLike, ledger: Ledger, root: Root, note: Note, note_id: 
     this note sends another to the back of the lane. If that one finds the same calls, and none waiting, then nothing
     has run in between that could have added more, and all notes from before have been run.
     """
-    if ledger.has_waiting(root):
-        return None
     counts = ledger.counts(root)
     if counts["waiting"]:
         return None
@@ -159,11 +161,16 @@ def _can_see_running_calls(app: AppLike) -> bool:
 
 def _has_running_calls(app: AppLike, root: Root) -> bool:
     """Return whether a worker has claimed a call of a cancelled bundle, or a durable one still owes undos."""
-    from celeriac._features.durable.journals.index import unfinished_ancestors  # imported lazily: rarely needed
-
     admin = app._celeriac.producer.broker().admin
     if admin is not None and not admin.find_unclaimed([root.id]):
         return True
+    return _owes_undos(app, root)
+
+
+def _owes_undos(app: AppLike, root: Root) -> bool:
+    """Return whether a durable call of a cancelled bundle has yet to finish its undos."""
+    from celeriac._features.durable.journals.index import unfinished_ancestors  # imported lazily: rarely needed
+
     return app._celeriac.has_durable_tasks() and bool(unfinished_ancestors(app, [root.id]))
 
 

@@ -99,6 +99,25 @@ def test_a_cancelled_bundle_ends_after_its_running_call(site):
     assert final_reports(site) == [{**counts(succeeded=1, cancelled=1), "sent": 0}]
 
 
+@pytest.mark.parametrize("store", ["redis", "rabbit"])
+def test_a_cancelled_bundle_ends_after_the_undos_of_a_call_that_has_failed(site):
+    site.start_worker("-c", "2")
+    with block(site, keep_open=True) as bundle:
+        site.send("book_and_fail")
+    eventually(lambda: bundle.counts()["failed"], 30)
+    bundle.cancel()
+
+    # A later bundle ends meanwhile, so the worker has run the note of the cancellation.
+    eventually(lambda: site.lines("held"), 30)
+    with site.app.bundle("later"):
+        site.send("fail")
+    eventually(lambda: site.app.bundle("later").state == "ended", 20)
+    assert site.app.operations.bundles.get("campaign").ended_at is None
+
+    site.release("undo")
+    assert final_reports(site) == [{**counts(failed=1), "sent": 1}]
+
+
 def fill(site, **environment):
     program = ["-c", "import bundle_jobs; bundle_jobs.fill()"]
     return run_python(program, cwd=site.folder, env=os.environ | site.environment | environment).returncode
