@@ -12,7 +12,7 @@ from celeriac._client.options import resolve_publish_retries
 from celeriac._client.producer import Batch, using_batch
 from celeriac._client.protocols import AppLike
 from celeriac._client.retry_policy import PublishRetries
-from celeriac._core.model.errors import BundleClosed
+from celeriac._core.model.errors import BrokerRejected, BundleClosed
 from celeriac._core.model.marks.bundles import NOTE_TASK
 from celeriac._core.model.marks.cancel_scope import decode_scope
 from celeriac._core.model.marks.durable import NOTIFY_TASK
@@ -105,6 +105,9 @@ class Filling(Batch):
         self, messages: Sequence[Message], retries: PublishRetries, on_published: Sequence[Callable[[], None]]
     ) -> bool:
         """Like `add`, without blocking the event loop."""
+        if self.implicit is not None:  # only the thread that has the coroutine's transaction knows its savepoint
+            return await self.sender.run_sync(partial(self.add, messages, retries, on_published))
+
         is_added = super().add(messages, retries, on_published)
         if is_added and self._is_portion_due():
             await self.sender.run_sync(partial(self.add, (), retries))
@@ -116,7 +119,10 @@ class Filling(Batch):
     def _may_send_here(self) -> bool:
         if self._is_async and running_loop() is not None:
             return False
-        # Another thread is outside the block's transaction.
+        return self._is_in_own_savepoint()
+
+    def _is_in_own_savepoint(self) -> bool:
+        """Return whether the caller is in the block's transaction, and not on another thread or in a later savepoint."""
         return self.implicit is None or self.implicit.current() == self.savepoint
 
     def deferred(self, send: Callable[[], object], on_commit: OnCommit) -> Callable[[], None]:
@@ -160,21 +166,57 @@ class Filling(Batch):
         self._on_commit(partial(later.finish, None))
 
     def close_bundle(self) -> None:
-        """Close the bundle without adding calls."""
+        """Close the bundle, after the calls that were collected so far."""
+        if self._messages and self.sender.open_transaction() is not None and not self._is_in_own_savepoint():
+            raise BrokerRejected(
+                f"close() of the bundle {self._ledger.name!r} is inside an atomic() block whose rollback would also "
+                "undo the calls from before that block; call it after the atomic() block"
+            )
         self._send_portion(closes=True)
+
+    def send_in_savepoint(
+        self, messages: Sequence[Message], retries: PublishRetries, on_published: Sequence[Callable[[], None]]
+    ) -> None:
+        """Publish messages as a portion of their own, which commits or rolls back with the caller's savepoint.
+
+        The collected calls stay here, because that rollback must not undo them. An error concerns only these messages
+        and reaches their sender, so the block may go on after it.
+        """
+        self._refuse_overtaking(messages)
+        with self._sending, using_batch(self.outer):
+            if self._error is not None:
+                raise self._error
+            self._send(messages, retries, list(on_published), closes=False)
+
+    def _refuse_overtaking(self, messages: Sequence[Message]) -> None:
+        """Raise if an ordered call would be published before a collected one with its key."""
+        lanes = {(message.queue, message.lane) for message in messages if message.ordered}
+        if lanes and any((earlier.queue, earlier.lane) in lanes for earlier in self._messages):
+            raise BrokerRejected(
+                f"ordered_by: a call in this atomic() block would overtake an earlier call of the bundle "
+                f"{self._ledger.name!r} with the same key; send the earlier call in an atomic() block of its own too"
+            )
 
     def _send_portion(self, *, closes: bool) -> None:
         with self._sending:
             if self._error is not None:
                 raise self._error
             try:
+                messages, on_published = self.take()
                 with using_batch(self.outer):
-                    self._send(*self.take(), closes=closes)
+                    self._send(messages, self.retries, on_published, closes=closes)
             except BaseException as error:
                 self._error = error
                 raise
 
-    def _send(self, messages: list[Message], on_published: list[Callable[[], None]], *, closes: bool) -> None:
+    def _send(
+        self,
+        messages: Sequence[Message],
+        retries: PublishRetries,
+        on_published: list[Callable[[], None]],
+        *,
+        closes: bool,
+    ) -> None:
         """Reserve slots, publish the calls with a note, and have the slots raised once the calls exist."""
         app = self._app
         name = self._ledger.name
@@ -199,7 +241,7 @@ class Filling(Batch):
             on_published.insert(0, partial(self._record_when_committed, self._root, slots, closes))
             if self._own_outer is not None:
                 self._own_outer.blocks_after_publish = True
-        self.sender.send_many(sent, self.retries, on_published)
+        self.sender.send_many(sent, retries, on_published)
 
     def _check_workers(self, calls: Sequence[Message]) -> None:
         """Raise if an old worker consumes a queue of these calls. A block checks each queue once."""

@@ -8,9 +8,10 @@ pytestmark = pytest.mark.slow
 
 PROGRAM = """
 import asyncio, sys, time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import django
+from asgiref.sync import async_to_sync
 from django.conf import settings
 from django.core.management import call_command
 from django.db import transaction
@@ -39,6 +40,11 @@ reports = {}
 
 @app.task
 def send(value):
+    sent.append(value)
+
+
+@app.task(ordered_by="value")
+def send_in_order(value):
     sent.append(value)
 
 
@@ -76,15 +82,48 @@ for name, way in ways.items():
 
 with bundle("inside"):
     send.delay_on_commit("inside")
-    if broker == "django://":
-        with suppress(BrokerRejected), transaction.atomic():
-            send.delay("refused")
-            sys.exit("a transaction inside the block was accepted")
-    else:
+    with transaction.atomic():
+        send.delay_on_commit("inside")
+assert seen("inside") == ("closed", 2), seen("inside")
+
+
+@transaction.atomic
+def send_six(value, *, is_kept):
+    send.delay(value)
+    send.delay_on_commit(value)
+    send.delay_many([(value,)] * 2)
+    async_to_sync(send.adelay)(value)
+    with app.batch():
+        send.delay(value)
         with transaction.atomic():
-            send.delay_on_commit("inside")
-inside = 1 if broker == "django://" else 2
-assert seen("inside") == ("closed", inside), seen("inside")
+            send.delay_many([("dropped",)])
+            transaction.set_rollback(True)
+    transaction.set_rollback(not is_kept)
+
+
+nested = {}
+if broker == "django://":
+    for name, around in {"savepoints": transaction.atomic, "transactions": nullcontext, "batch": app.batch}.items():
+        with around(), bundle(name):
+            send.delay(name)
+            send_six("dropped", is_kept=False)
+            send_six(name, is_kept=True)
+            send_six("dropped", is_kept=False)
+        assert seen(name) == ("closed", 7), (name, seen(name))
+        nested[name] = 7
+
+    with bundle("undone"), transaction.atomic():
+        send_six("dropped", is_kept=True)
+        transaction.set_rollback(True)
+    assert seen("undone") == ("closed", 0), seen("undone")
+
+    with bundle("refusals") as refusals:
+        send_in_order.delay("refusals")
+        for refused in (refusals.close, lambda: send_in_order.delay("refusals")):
+            with suppress(BrokerRejected), transaction.atomic():
+                refused()
+                sys.exit("a savepoint has taken along or overtaken an earlier call")
+    nested |= {"undone": 0, "refusals": 1}
 
 
 async def fill():
@@ -94,13 +133,13 @@ async def fill():
 
 asyncio.run(fill())
 
-expected = {**dict.fromkeys(ways, 2), "inside": inside, "async": 1}
+expected = {**dict.fromkeys(ways, 2), **nested, "inside": 2, "async": 1}
 with start_worker(app, concurrency=2, pool="threads", perform_ping_check=False):
     deadline = time.monotonic() + 40
     while len(reports) < len(expected) and time.monotonic() < deadline:
         time.sleep(0.05)
 assert reports == expected, reports
-assert len(sent) == sum(expected.values()), sent
+assert sorted(sent) == sorted(name for name, count in expected.items() for _ in range(count)), sent
 """
 
 
