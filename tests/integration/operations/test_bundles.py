@@ -9,7 +9,7 @@ from contextlib import closing
 
 import pytest
 
-from celeriac import Celeriac, durable
+from celeriac import Celeriac, Limit, durable
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.marks.bundles import NOTE_TASK
@@ -253,6 +253,30 @@ def test_a_call_names_its_bundle_and_the_pause_that_holds_it(app):
     assert reason.text == "it is in the paused bundle 'campaign', and waits in queue 'celery'"
 
 
+@pytest.mark.parametrize("paused", ["bundle", "task"])
+def test_a_pause_comes_before_the_limit_of_a_claimed_call(tmp_path, paused):
+    with make_app(f"sqlite:///{tmp_path}/store.db") as app, closing(app._celeriac.make_broker()) as broker:
+        mail = app.task(name="mail", shared=False, fair_by="to", limits=[Limit("provider", rate="1/h")])(lambda to: to)
+        with app.bundle("campaign"):
+            call = mail.delay("ann")
+        broker.open()
+        assert call.id in [each.message.id for each in broker.take(["celery"], 10, 0)]
+
+        with start_worker(app, perform_ping_check=False):
+            mail.delay("bob").get(WAIT_S)
+            assert app.operations.tasks.why(call.id).kind == "limited"
+
+            if paused == "task":
+                app.operations.queues.pause_task("mail")
+            else:
+                app.operations.bundles.pause("campaign")
+            assert app.operations.tasks.why(call.id).kind == f"{paused}_paused"
+            claimed = app.operations.bundles.why("campaign")[-1]
+
+    assert "limit" not in claimed.text
+    assert ("only set aside those that have not started" in claimed.text) == (paused == "bundle")
+
+
 def test_a_task_that_a_durable_call_has_sent_names_the_paused_bundle_too(app):
     with app.bundle("campaign"):
         app.tasks["delegate"].delay()
@@ -303,6 +327,8 @@ def test_a_cancelled_bundle_waits_for_a_claimed_call_and_not_for_the_others(app)
         cancelling, claimed, note = app.operations.bundles.why("campaign")
 
     assert (cancelling.kind, claimed.task_id) == ("cancelling", first.id)
+    assert "are being discarded and will not start" in cancelling.text
+    assert "only discard those that have not started" in claimed.text
     assert NOTE_TASK in note.text
 
 
@@ -387,7 +413,7 @@ def test_calls_behind_a_long_queue_are_found_in_their_lane(app, monkeypatch):
 
     (reason,) = app.operations.bundles.why("campaign")
     assert reason.task_id == first.id
-    assert reason.text.startswith("At least 1 of its tasks")
+    assert reason.text.startswith("Some of its tasks are waiting in queue 'celery'. The first is")
 
 
 def test_on_rabbit_nothing_is_called_missing_and_a_cancellation_can_end_the_bundle_at_once(tmp_path, rabbit_url):

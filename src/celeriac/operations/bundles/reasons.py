@@ -27,6 +27,8 @@ _DESCRIBED_MAX = 5
 """For how many groups of calls an example is described. That may take a question to all workers."""
 _NOTE = f"its built-in task {NOTE_TASK}, which has to run before it can end,"
 _STATE_WORDS = {"ready": "waiting", "delayed": "delayed", "claimed": "running or claimed"}
+_FATES = {"paused": "set aside", "cancelled": "discard"}
+"""By the state of a bundle, what a worker does with a call that it has claimed and may not start."""
 
 BundleKind = Literal[
     "ended", "open", "paused", "cancelling", "calls", "no_worker", "parked", "end_waits", "end_failed", "end_missing",
@@ -60,7 +62,7 @@ def explain(connections: Connections, root: Root, status: BundleStatus) -> list[
     if status.state == "paused":
         reasons.append(BundleReason("paused", "It is paused, so none of its calls starts."))
     if root.is_cancelled:
-        reasons.append(_cancelling(connections))
+        reasons.append(_cancelling(connections, status))
 
     if status.has_lost_counts and not root.is_cancelled:
         text = (
@@ -82,10 +84,15 @@ def _ended(root: Root) -> BundleReason:
     return BundleReason("ended", f"{text} Its on_end has the id {root.ended_by}.", task_id=root.ended_by)
 
 
-def _cancelling(connections: Connections) -> BundleReason:
+def _cancelling(connections: Connections, status: BundleStatus) -> BundleReason:
     if connections.broker().facts.admin_sees_all:
-        return BundleReason("cancelling", "It was cancelled, and ends after its running calls and their undos.")
-    return BundleReason("cancelling", "It was cancelled, and ends when workers have discarded all its messages.")
+        text = "It was cancelled, and ends after its running calls and their undos."
+    else:
+        text = "It was cancelled, and ends when workers have discarded all its messages, and its undos have run."
+
+    if status.waiting:
+        text += " The calls that count as waiting are being discarded and will not start, unless they already run."
+    return BundleReason("cancelling", text)
 
 
 def _not_searched(connections: Connections, status: BundleStatus, found: Findings) -> BundleReason:
@@ -192,12 +199,22 @@ class _Explanation:
         message = calls.first.message
         reason = self._describe(calls.depth, calls.first)
 
-        amount = f"{'At least ' if calls.is_lower_bound else ''}{calls.number:,}"
-        verb = "is" if calls.number == 1 else "are"
-        where = f"{amount} of its tasks {verb} {_STATE_WORDS[calls.first.state]} in queue {calls.depth.queue!r}"
+        where = self._where(calls)
         which = "That" if calls.number == 1 and not calls.is_lower_bound else "The first"
         text = f"{where}. {which} is {message.task}[{message.id}]{reason.text and f', which {reason.text}'}."
         return BundleReason("no_worker" if reason.kind == "no_worker" else "calls", text, calls.depth.queue, message.id)
+
+    def _where(self, calls: FoundCalls) -> str:
+        """Say where calls are. A number from a part of a queue is left out, as it would contradict the counts."""
+        amount = "some" if calls.is_lower_bound else f"{calls.number:,}"
+        queue = calls.depth.queue
+
+        if calls.first.state == "claimed" and self._status.state in _FATES:
+            claimed = f"Workers have claimed {amount} of its tasks in queue {queue!r}"
+            return f"{claimed}, and only {_FATES[self._status.state]} those that have not started"
+
+        verb = "is" if amount == "1" else "are"
+        return f"{amount.capitalize()} of its tasks {verb} {_STATE_WORDS[calls.first.state]} in queue {queue!r}"
 
     def _describe_note(self, depth: Depth, view: PeekedMessage) -> BundleReason:
         reason = self._describe(depth, view)
