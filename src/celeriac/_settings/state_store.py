@@ -82,6 +82,6 @@ def make_unscoped_state_store(conf: Settings, needed_by: str) -> StateBackend:
     if not isinstance(store, StateBackend):
         raise NoStateStore(
             f"{needed_by} needs a store that all workers share, and none is configured; "
-            "set state_backend or result_backend to a Redis or SQLite URL"
+            "set state_backend or result_backend to a Redis, PostgreSQL, MySQL or SQLite URL"
         )
     return store

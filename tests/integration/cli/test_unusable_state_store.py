@@ -208,5 +208,5 @@ def test_a_worker_with_plain_tasks_runs_them_if_the_store_is_absent_or_does_not_
 
 @pytest.mark.parametrize("url", ["disabled", ""])
 def test_an_absent_store_has_an_error_of_its_own(tmp_path, url):
-    with plain_app(tmp_path, url) as app, pytest.raises(NoStateStore):
+    with plain_app(tmp_path, url) as app, pytest.raises(NoStateStore, match="Redis, PostgreSQL, MySQL or SQLite"):
         app.operations.queues.pause_task("answer")
