@@ -93,11 +93,7 @@ def run_note(app: AppLike, note_id: str, fields: object) -> NoteResult:
     if root is None or root.id != note.bundle_id:  # it has expired, and its name may have been used again
         return NoteResult()
 
-    try:
-        ledger.mark_sent(root, note.slots)
-    except PageLost:
-        if not root.is_cancelled:  # a cancellation replaces the page
-            raise
+    _mark_sent(ledger, root, note)
 
     # The root is read after the slots are written, so that this note or whoever closes the bundle sees the other.
     root = ledger.close() if note.closes else ledger.require()
@@ -127,6 +123,14 @@ def run_note(app: AppLike, note_id: str, fields: object) -> NoteResult:
     if root.on_end is None:
         return NoteResult()
     return NoteResult(on_end=call_of(app, root.on_end, ledger.counts(root)))
+
+
+def _mark_sent(ledger: Ledger, root: Root, note: Note) -> None:
+    try:
+        ledger.mark_sent(root, note.slots)
+    except PageLost:
+        if not root.is_cancelled:  # a cancellation replaces the page
+            raise
 
 
 def _end_if_done(app: AppLike, ledger: Ledger, root: Root, note: Note, note_id: str) -> Root | None:
