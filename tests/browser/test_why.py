@@ -69,6 +69,26 @@ def test_a_call_that_cannot_be_found_by_its_id_is_explained_by_its_key(shop, pag
     expect(page.locator("#page")).to_contain_text("did you mean 'tenant'?")
 
 
+def test_the_page_of_a_host_names_a_paused_tenant_as_the_key_to_ask_by(shop, page):
+    shop.operations.queues.pause("celery", key="tenant=acme")
+    call = shop.tasks["deliver"].delay("acme", "one")
+
+    page.goto("#/key?key=host%3Done")
+    expect(page.locator(".why")).to_contain_text("Ask by tenant instead, such as tenant=acme")
+    page.goto(f"#/task?id={call.id}")
+    expect(page.locator(".why b")).to_have_text("The key tenant=acme is paused")
+
+
+def test_limits_shows_a_cooldown_and_leads_to_the_waiting_calls_of_a_limit_without_a_key(shop, page):
+    egress = Limit("egress", rate="1/m")
+    shop.task(name="call", limits=[egress], shared=False)(lambda: egress.cooldown(600)).delay()
+
+    page.goto("#/limits")
+    row = page.locator(".card", has_text="egress").get_by_role("row").filter(has_text="All runs")
+    expect(row.locator(".badge")).to_have_text("Cooldown")
+    expect(row.get_by_role("link", name="Waiting calls")).to_have_attribute("href", "#/tasks?tab=waiting&task=call")
+
+
 def test_the_list_of_keys_leads_to_the_busy_slots(shop, page):
     shop.tasks["export"].delay_many([("globex",)] * 9)
     page.goto("#/queue?queue=celery")
@@ -76,5 +96,5 @@ def test_the_list_of_keys_leads_to_the_busy_slots(shop, page):
     expect(link).to_be_visible()
     look(page, "keys")
     link.click()
-    expect(page.locator(".why")).to_contain_text("All 2 slots of its workers are busy, 2 with its key")
+    expect(page.locator(".why")).to_contain_text("All 2 slots of its workers are busy: 2 with tenant=globex")
     look(page, "slots")

@@ -41,6 +41,7 @@ def reason_to_dict(reason: Reason) -> dict[str, Any]:
         "kind": reason.kind,
         "text": reason.sentence,
         "task_id": other_id,
+        "paused_key": reason.paused_lane,
         "holder_ids": reason.holder_ids,
         "starts_in_s": reason.starts_in_s,
     }

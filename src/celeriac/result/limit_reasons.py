@@ -34,6 +34,8 @@ class HoldingLimits(NamedTuple):
     holder_ids: tuple[str, ...] = ()
     rate: StoredBucket | None = None
     """The bucket whose rate alone holds up the call, if each start takes one token of it."""
+    bucket_ids: frozenset[str] = frozenset()
+    """The buckets that are known to be used up."""
 
     def reason(self, place: str) -> str:
         """Return what follows the call's name in an answer. `place` is a clause on where the call waits."""
@@ -114,9 +116,10 @@ def _describe_used_up(
     warning = next((holder.warning for holder in holders if holder.warning), "")
     has_kept = any(bucket.kept and is_full(bucket) for bucket, _ in used_up)
     return HoldingLimits(
-        " and ".join(texts),
+        ", and also by ".join(texts),
         note=warning or (_KEPT_NOTE if has_kept else ""),
         holder_ids=tuple(dict.fromkeys(holder.task_id for holder in holders)),
+        bucket_ids=frozenset(bucket.id for bucket, _ in used_up),
     )
 
 

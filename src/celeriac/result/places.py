@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from celeriac._core.limits.lanes import sublane_of
+from celeriac._core.limits.lanes import LIMIT, fair_ending, sublane_of
 from celeriac._core.model.message import Message, PeekedMessage
 from celeriac._core.model.ports import Broker, Lanes
 from celeriac._core.model.ports.backlog import ScannedMessage
@@ -51,6 +51,17 @@ def place_in_lane(broker: Broker, view: PeekedMessage, lane: Lane) -> Place:
         return Place(0, others, has_urgent)
     # A claim may take any number of calls from the sublane whose turn it is, so those of all others may be ahead.
     return Place(ahead, max(ahead, others) if sublane_of(message) else ahead, has_urgent)
+
+
+def count_in_limit_lanes(lanes: Lanes, message: Message) -> tuple[int, bool]:
+    """Count the calls with a message's task and fair key in other lanes of limits. Also return whether all were seen."""
+    total, counted = lanes.count_lanes(message.queue, LANES_MAX)
+    ending = fair_ending(message.lane)
+    others = [lane for lane in counted if lane.name.startswith(LIMIT) and lane.name != message.lane]
+    same_key = [lane for lane in others if fair_ending(lane.name) == ending]
+
+    count = sum(lane.due for lane in same_key if lane.first is not None and lane.first.message.task == message.task)
+    return count, total == sum(lane.due for lane in counted)
 
 
 def last_in_lane(lanes: Lanes, first: Message, lane: Lane) -> tuple[Message, Place]:

@@ -81,15 +81,17 @@ def test_why_names_the_weights_the_nested_turn_and_a_higher_priority(app):
     with Sandbox(app):
         acme, globex = index.delay("acme"), index.delay("globex")
         assert why(app, acme).endswith(
-            "takes turns with the other keys; within its key, the values of upload take turns"
+            "takes turns with the other keys; within tenant=acme, the values of upload take turns"
         )
 
         app.operations.queues.set_weight("tenant=acme", 3)
-        assert "keys; its key has the weight 3; within" in why(app, acme)
-        assert "keys; its key has the weight 1, and another with waiting tasks has 3; within" in why(app, globex)
+        assert "keys; tenant=acme has the weight 3; within" in why(app, acme)
+        assert "keys; tenant=globex has the weight 1, and another key that it takes turns with has 3; within" in why(
+            app, globex
+        )
 
         urgent = index.apply_async(["acme"], priority="high")
-        assert "keys; a call of index with its key has a higher priority; its key" in why(app, acme)
+        assert "keys; a call of index with tenant=acme has a higher priority; tenant=acme" in why(app, acme)
         assert "priority" not in why(app, urgent) + why(app, globex)
 
 
@@ -102,7 +104,7 @@ def test_why_names_a_spent_burst_and_an_urgent_call_at_the_same_limit(app):
         spent = "'daily' (24/d, a burst of 2), because its burst is spent; it is"
         assert spent in why(app, late)
         assert why(app, late).endswith(
-            "with its key; its key has the weight 3; 1 call with its key is ahead of it. "
+            "with tenant=acme; tenant=acme has the weight 3; 1 call is ahead of it in that line. "
             "At this rate it starts in about 1 hour 50 minutes"
         )
 

@@ -83,8 +83,18 @@ def test_a_call_that_lacks_only_a_slot_learns_that_and_its_place(jobs):
 
     reason = jobs.why(last)
     assert reason.kind == "queued"
-    assert "; 4 calls with its key are ahead of it. All 2 slots of its workers are busy, 1 with its key" in reason.text
+    assert "; 4 calls are ahead of it in that line. All 2 slots of its workers are busy: " in reason.text
+    assert "1 with tenant=acme" in reason.text
 
     reason = jobs.why(jobs.sync.delay("acme"))
     assert reason.kind == "queued"
-    assert reason.text.endswith("All 2 slots of its workers are busy")
+    assert "All 2 slots of its workers are busy: " in reason.text
+
+
+def test_a_call_without_a_slot_learns_which_other_key_has_them(jobs):
+    for _ in range(2):
+        jobs.begin(jobs.export, "globex")
+
+    assert jobs.why(jobs.export.delay("acme")).text.endswith(
+        "All 2 slots of its workers are busy: 2 with tenant=globex"
+    )

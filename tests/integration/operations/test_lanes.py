@@ -65,12 +65,24 @@ def test_the_longest_lanes_are_listed_with_their_first_tasks(app, capsys):
         app.operations.queues.keys("celery", limit=0)
 
 
+@pytest.mark.parametrize("app", ["redis"], indirect=True)
+def test_a_call_in_a_short_lane_is_found_beside_a_long_lane(app):
+    app.tasks["export"].delay_many([("large",)] * 4000)
+    ids = [task_id for key in "abcdef" for task_id in send(app, "export", key, 2)]
+
+    with closing(app._celeriac.make_broker()) as broker:
+        broker.open()
+        cursors = [broker.backlog.seek("celery", "ready", task_id) for task_id in ids]
+        assert None not in cursors
+        assert [broker.backlog.scan("celery", None, cursor, 1).messages[0].message.id for cursor in cursors] == ids
+
+
 def test_why_names_the_lane_of_a_fair_or_limited_task(app):
     fair, limited = (app.operations.tasks.why(send(app, name, "acme", 3)[-1]) for name in ("export", "sync"))
     assert fair.kind == "queued"
-    assert "as one of 3 with its key, which takes turns" in fair.text
+    assert "in a line of 3 calls with key=acme, which takes turns" in fair.text
     assert limited.kind == "queued"  # no call has its permit
-    assert "as one of 3 with its key" in limited.text
+    assert "in a line of 3 calls with its key" in limited.text
 
 
 @pytest.mark.parametrize(

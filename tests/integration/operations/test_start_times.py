@@ -84,7 +84,7 @@ def test_the_range_allows_for_the_calls_that_a_worker_holds(app):
         started_ids = {run.id for run in sandbox.advance(24)}
         found = reasons_and_starts(app, sandbox, [call for call in calls if call.id not in started_ids], within_s=80)
 
-    assert any("a worker has claimed it" in reason.text for reason, _ in found)
+    assert any("the call itself waits at a worker" in reason.text for reason, _ in found)
     for reason, start_s in found:
         least_s, most_s = reason.starts_in_s
         assert least_s - 1 <= start_s <= most_s + 1, reason.text
@@ -164,7 +164,8 @@ def test_a_key_is_explained_with_the_start_of_its_last_call(app, options, key):
         (reason,) = app.operations.queues.why(key)
 
     assert "globex" not in reason.text
-    assert reason.text.endswith("as one of 30 with its key. At this rate the last of them starts in about 5 minutes")
+    line = f"in a line of 30 calls with {'tenant=acme' if 'fair_by' in options else 'its key'}"
+    assert reason.text.endswith(f"{line}. At this rate the last of them starts in about 5 minutes")
 
 
 def test_a_key_whose_only_waiting_call_is_held_by_a_worker_is_explained(app):
@@ -175,7 +176,7 @@ def test_a_key_whose_only_waiting_call_is_held_by_a_worker_is_explained(app):
         (reason,) = app.operations.queues.why("tenant=acme")
 
     assert reason.message.id == second.id
-    assert reason.text.endswith("a worker has claimed it. At this rate it starts in at most 3 seconds")
+    assert reason.text.endswith("until its limits let it start. At this rate it starts in at most 3 seconds")
 
 
 def test_a_tenant_whose_calls_wait_for_several_hosts_is_listed_once_with_their_sum(app):
@@ -209,5 +210,5 @@ def test_the_command_takes_either_an_id_or_a_key(app, capsys):
         assert "No task with that key waits" in run("why --key tenant=globex", 1)
         assert "did you mean 'tenant'" in run("why --key tennant=acme", 2)
         assert "expected a key such as" in run("why --key acme", 2)
-        assert "either an ID or --key" in run("why", 2)
-        assert "either an ID or --key" in run(f"why {third.id} --key tenant=acme", 2)
+        assert "either an ID, --key or --bundle" in run("why", 2)
+        assert "either an ID, --key or --bundle" in run(f"why {third.id} --key tenant=acme", 2)

@@ -28,6 +28,7 @@ const REASONS = {
   cancelled: ["Cancelled", "muted"],
   deleted: ["Deleted", "muted"],
   not_searched: ["Possibly in a long queue", "wait"],
+  by_other_key: ["Tasks that wait by another key", "wait"],
   not_found: ["Not found", "muted"],
 };
 
@@ -44,7 +45,8 @@ function textOf({ text, holder_ids: holderIds }) {
 
 /** The box of a reason. It links to the task that the reason is about, unless that has `ownId`. */
 export function reasonBox(why, ownId, ...further) {
-  const [title, tone] = REASONS[why.kind];
+  const [heading, tone] = REASONS[why.kind];
+  const title = why.paused_key ? `The key ${why.paused_key} is paused` : heading;
   const link = why.task_id && why.task_id !== ownId && [" ", h("a", { href: url("task", { id: why.task_id }) }, "Open that task")];
   const byKey = why.kind === "not_searched" && h("div.toolbar", "If the task has a key, ask why the tasks with that key wait:", keySearch());
   return h("div.status.why", { class: tone }, h("p", h("b", title)), h("p", textOf(why), link), byKey, further);

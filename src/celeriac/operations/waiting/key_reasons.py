@@ -1,7 +1,8 @@
 """Why the calls with one key wait, for an operator who has a customer's name and no task id.
 
 The calls of a key wait in one or more lanes: that of `fair_by` or `ordered_by`, and those of the limits of each task. The
-answer describes the next call of the longest ones, as `why` describes a call by its id.
+answer describes the next call of the longest ones, as `why` describes a call by its id. The calls that may wait by another
+key are left to `mixed_lanes.py`.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ from collections.abc import Iterator, Sequence
 from celeriac._core.limits.definitions import joint_digest, limit_keys
 from celeriac._core.limits.lanes import enclosing_limit, is_lane_of, lane_within, limit_lane
 from celeriac._core.model.calls.policy import TaskPolicy, key_label
-from celeriac._core.model.message import CountLimits
+from celeriac._core.model.message import CountLimits, PeekedMessage
 from celeriac._core.model.ports import Lanes
 from celeriac._core.model.ports.lanes import Lane
 from celeriac.operations.connections import Connections
+from celeriac.operations.waiting.mixed_lanes import explain_mixed_lanes, tasks_by_other_keys
 from celeriac.operations.waiting.selection import LaneSelection, check_key_names, key_names, select_lanes
 from celeriac.result.diagnosis import Explainer, Reason
 from celeriac.result.places import CLAIMED_MAX
@@ -33,13 +35,22 @@ def explain_key(connections: Connections, lanes: Lanes, key: str) -> Sequence[Re
     found = [(depth.queue, lane) for depth in depths for lane in _lanes_of(connections, lanes, depth.queue, selection)]
     found.sort(key=lambda each: -each[1].waiting)
 
-    explainer = Explainer(connections.app, connections.broker(), ids=(), before=(), is_thorough=True)
-    if found:
-        return [explainer.describe_lane(queue, lane) for queue, lane in found[:_EXPLAINED_MAX]]
+    may_be_mixed = bool(tasks_by_other_keys(connections, selection.key))
+    queues = [depth.queue for depth in depths if depth.claimed] if may_be_mixed or not found else []
+    claimed = [view for queue in queues for view in connections.admin().peek(queue, CLAIMED_MAX, "claimed")]
 
-    # A worker holds the next call of a limit for a while, so a key with few calls may have none in a lane.
-    queues = [depth.queue for depth in depths if depth.claimed]
-    claimed = (view for queue in queues for view in connections.admin().peek(queue, CLAIMED_MAX, "claimed"))
+    explainer = Explainer(connections.app, connections.broker(), ids=(), before=(), is_thorough=True)
+    reasons = [explainer.describe_lane(queue, lane) for queue, lane in found[:_EXPLAINED_MAX]]
+    reasons = reasons or _explain_claimed(explainer, claimed, selection)
+
+    if may_be_mixed:
+        counts = [lanes.count_lanes(depth.queue, _SEARCHED_MAX) for depth in depths]
+        reasons += explain_mixed_lanes(connections, selection.key, counts, [view.message for view in claimed])
+    return reasons
+
+
+def _explain_claimed(explainer: Explainer, claimed: Sequence[PeekedMessage], selection: LaneSelection) -> list[Reason]:
+    """Describe a call that a worker holds for a limit. A key with few calls may have no other, and so no lane."""
     for view in (view for view in claimed if _is_selected(view.message.lane, selection)):
         reason = explainer.describe_lane(view.message.queue, Lane(view.message.lane, waiting=1, first=view))
         if reason.kind != "running":

@@ -6,6 +6,7 @@ that a tenant writes to. An operator wants one row with their sum.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
 from celeriac._core.limits.lanes import enclosing_limit, fair_ending
@@ -34,17 +35,22 @@ def largest_and_their_parts(lanes: Lanes, queue: str, limit: int) -> Sequence[La
 def sum_by_key(connections: Connections, lanes: Iterable[Lane]) -> list[tuple[str, Lane]]:
     """Return each key with its longest lane, whose `waiting` is that of all its lanes. The largest key comes first.
 
-    A lane whose messages do not show their key stays apart under its name, because only that name can pause it.
+    If no lane of a key shows it, its lanes stay apart under their names, because only those names can pause them.
     """
-    totals: dict[str, tuple[str, Lane]] = {}
+    parts: defaultdict[str, list[Lane]] = defaultdict(list)
     for lane in sorted(lanes, key=lambda each: -each.waiting):
-        ending = fair_ending(lane.name)
-        if ending in totals:
-            key, longest = totals[ending]
-            is_estimate = longest.is_estimate or lane.is_estimate
-            totals[ending] = key, longest._replace(waiting=longest.waiting + lane.waiting, is_estimate=is_estimate)
-            continue
+        parts[fair_ending(lane.name) or lane.name].append(lane)
 
+    totals = [total for same_key in parts.values() for total in _sum_parts(connections, same_key)]
+    return sorted(totals, key=lambda each: -each[1].waiting)
+
+
+def _sum_parts(connections: Connections, parts: Sequence[Lane]) -> list[tuple[str, Lane]]:
+    # The longest lane may lack a first message, if a worker has claimed that while the lane was read.
+    for lane in parts:
         key = lane.name if lane.first is None else key_of_lane(connections, lane.name, lane.first.message)
-        totals[ending if ending and key != lane.name else lane.name] = key, lane
-    return sorted(totals.values(), key=lambda each: -each[1].waiting)
+        if key != lane.name:
+            waiting = sum(part.waiting for part in parts)
+            is_estimate = any(part.is_estimate for part in parts)
+            return [(key, parts[0]._replace(waiting=waiting, first=lane.first, is_estimate=is_estimate))]
+    return [(lane.name, lane) for lane in parts]

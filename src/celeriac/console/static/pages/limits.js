@@ -23,16 +23,23 @@ function holderLinks({ holders, running }) {
   return [holders.map(link), holders.length > 0 && running > holders.length && h("div.faint", `and ${number(running - holders.length)} more`)];
 }
 
+/** The links of a limit without a key to the waiting calls of its tasks. */
+function waitingLinks({ tasks }) {
+  const label = (task) => (tasks.length === 1 ? "Waiting calls" : `Waiting: ${task}`);
+  return tasks.map((task) => h("div.clip", h("a", { href: url("tasks", { tab: "waiting", task }), title: task }, label(task))));
+}
+
 function statusCell(limit, use) {
   // The text of a key with several values is no search word.
   const canAsk = use.is_used_up && use.key !== null && limit.by.length === 1;
   return [
-    use.is_used_up && badge("Used up", "warn"),
+    use.is_used_up && badge(use.cooldown_until ? "Cooldown" : "Used up", "warn"),
     " ",
     use.is_overridden && badge("Changed", "busy"),
     " ",
     canAsk && whyLink(searchWord(limit.by[0], use.key)),
     use.cooldown_until && h("div.faint", "Cooldown ends ", time(use.cooldown_until)),
+    use.is_used_up && !use.digest && waitingLinks(limit),
     holderLinks(use),
   ];
 }
