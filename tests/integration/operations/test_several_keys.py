@@ -57,12 +57,13 @@ def test_the_answer_for_a_host_names_tenants_and_the_state_of_its_own_limit(app,
     deliver = define(app, fair_by="tenant", limits=[HOST, EGRESS])
     with Sandbox(app):
         deliver.delay("acme", "h3")
-        assert main(["why", "--key", "host=h3", "--json"], app=app) == 0
-        (line,) = json.loads(capsys.readouterr().out)
-        assert line["reason"].endswith("such as tenant=acme. For this key, the limit 'host' is not used up.")
+        (reason,) = app.operations.queues.why("host=h3")
+        assert reason.text.endswith("such as tenant=acme. For this key, the limit 'host' is not used up")
 
         HOST.cooldown(30, host="h3")
-        assert app.operations.queues.why("host=h3")[0].text.endswith("is in a cooldown that ends in 30 seconds")
+        assert main(["why", "--key", "host=h3", "--json"], app=app) == 0
+        (line,) = json.loads(capsys.readouterr().out)
+        assert line["reason"].endswith("is in a cooldown that ends in 30 seconds.")
 
 
 @pytest.mark.parametrize("is_hidden", [False, True])
