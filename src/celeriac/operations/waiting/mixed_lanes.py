@@ -1,7 +1,7 @@
 """The answer for a key whose calls may wait in lanes by another key.
 
 With ``fair_by="tenant"`` and a limit by host, the calls of a host wait in the lanes of their tenants until that limit
-refuses one. Such a lane is *mixed*: it may have calls with any host, and reading them all would take too long.
+refuses one. Such a *mixed lane* may have calls with any host, and reading them all would take too long.
 """
 
 from __future__ import annotations
