@@ -51,7 +51,7 @@ class SystemClock:
     @staticmethod
     def caller_now() -> datetime:
         """Return the time in UTC."""
-        return datetime.now(timezone.utc)
+        return datetime.fromtimestamp(time.time(), timezone.utc)
 
     @staticmethod
     def placed(options: Mapping[str, Any]) -> Mapping[str, Any]:
