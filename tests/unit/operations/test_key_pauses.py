@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import warnings
+
 import pytest
 
 from celeriac import Celeriac, Limit
+from celeriac.exceptions import NoEffectWarning
 from celeriac.operations import InvalidArgument
 from celeriac.testing import Sandbox
 
@@ -109,3 +112,16 @@ def test_a_pause_of_a_tenant_covers_the_lane_of_its_gate_before_that_has_a_call(
         (gate,) = lanes.largest_lanes("celery", 10)
         assert gate.name.startswith("limit:")
         assert gate.name in paused
+
+
+def test_a_typo_in_a_name_is_paused_with_a_warning_unless_forced(app, queues):
+    define(app, fair_by="tenant")
+    with pytest.warns(NoEffectWarning, match="named 'tennant'.*did you mean 'tenant'") as caught:
+        queues.pause("celery", key="tennant=a")
+    assert caught[0].filename == __file__
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        queues.pause("celery", key="tennant=b", force=True)
+        queues.pause("celery", key="tenant=c")
+    assert set(queues.paused_keys("celery")) == {"tennant=a", "tennant=b", "tenant=c"}

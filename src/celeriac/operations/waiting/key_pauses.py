@@ -13,12 +13,13 @@ only if all of these hold:
 
 from __future__ import annotations
 
-from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.advice.tolerance import warn_no_effect
+from celeriac._core.model.errors import InvalidArgument, NotFound
 from celeriac._core.model.ports import Lanes
 from celeriac.operations.connections import Connections
 from celeriac.operations.waiting.actions import WaitingFilter
 from celeriac.operations.waiting.reading import QueueReader
-from celeriac.operations.waiting.selection import LaneSelection, lane_key_names, tasks_outside
+from celeriac.operations.waiting.selection import LaneSelection, check_key_names, lane_key_names, tasks_outside
 
 
 def refuse_pause_without_effect(connections: Connections, lanes: Lanes, queue: str, selection: LaneSelection) -> None:
@@ -42,6 +43,14 @@ def refuse_pause_without_effect(connections: Connections, lanes: Lanes, queue: s
         f"wait by {' and '.join(waits_by[task])}. Pause such a key or the task, or hold one key of a limit with its "
         "cooldown. For a task that is not deployed yet, force the pause (force=True, or --force).",
     )
+
+
+def warn_of_misspelled_name(connections: Connections, key: str) -> None:
+    """Issue a `NoEffectWarning` if a name in a key is a typo. It is not refused, because a script may prepare a deploy."""
+    try:
+        check_key_names(connections, key)
+    except NotFound as typo:
+        warn_no_effect(f"the key is paused, but {typo.message}")
 
 
 def _has_delayed_call(reader: QueueReader, queue: str, selection: LaneSelection) -> bool:
