@@ -9,12 +9,16 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import httpx
+import msgspec
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from celeriac import Celeriac
+from celeriac._core.limits.lanes import limit_lane
 from celeriac._core.model.marks.attempts import Cause
-from celeriac._core.model.message import Bury, Requeue, Settlement
+from celeriac._core.model.marks.durable import COPY_PROPERTY
+from celeriac._core.model.marks.snoozes import SNOOZES_PROPERTY
+from celeriac._core.model.message import Ack, Bury, Requeue, Settlement
 from celeriac._core.monitoring import counts, due_search
 from celeriac.console import console_app
 from celeriac.operations import HealthWarning
@@ -30,6 +34,8 @@ pytestmark = pytest.mark.slow
 AT_ONCE_S = 1e-6
 QUICK_RETURNS = "from celeriac._core.engine import deferrals; deferrals._RECHECK_S = 1.0"
 """A deferred call would otherwise stay away for 10 seconds at a time."""
+QUICK_MOVES = "; from celeriac._core.engine import limits; limits._REFUSED_HOLD_MAX_S = 4.0"
+"""A worker would otherwise hold a call for 30 seconds before it moves the call to the lane of its limit."""
 LIMIT_OF = {
     "shared_rate": "the limit 'hourly'",
     "key_rate": "the limit 'tenant' for tenant 'acme'",
@@ -62,10 +68,10 @@ def body(tenant="acme"):
 
 
 @contextmanager
-def working(folder: Path, broker: str, state_store: str | None, *options: str) -> Iterator[Worker]:
+def working(folder: Path, broker: str, state_store: str | None, *options: str, setup: str = "") -> Iterator[Worker]:
     shutil.copy(APPS / "late_jobs.py", folder)
     environment = {"LATE_BROKER": broker, **({"LATE_STATE_STORE": state_store} if state_store else {})}
-    program = ("-c", QUICK_RETURNS + QUICK_RECORDS.format(app="late_jobs"))
+    program = ("-c", QUICK_RETURNS + setup + QUICK_RECORDS.format(app="late_jobs"))
     worker = Worker(folder, "-P", "threads", "--http-port", "0", *options, program=program, environment=environment)
     try:
         yield worker.ready()
@@ -148,6 +154,24 @@ def test_the_wait_of_a_call_on_rabbitmq_goes_on_while_it_is_deferred_again_and_a
     with make_app(rabbit_url, state_store) as app, working(tmp_path, rabbit_url, state_store, "-c", "2"):
         app.tasks["worker_rate"].delay_many([()] * 2)
         eventually(lambda: ages(app).get("worker_rate", 0) > 6, WAIT_S)
+
+
+def test_the_age_of_a_call_behind_a_lock_goes_on_when_its_worker_moves_it(redis_url, tmp_path):
+    with make_app(redis_url) as app, working(tmp_path, redis_url, None, "-c", "2", setup=QUICK_MOVES):
+        app.tasks["fair_lock"].delay("acme", until=str(tmp_path / "never"))
+        eventually(app.operations.workers.running, WAIT_S)
+        app.tasks["fair_lock"].delay("acme")
+        first_seen_at = eventually(lambda: "fair_lock" in ages(app) and time.time(), WAIT_S)
+
+        def is_moved() -> bool:
+            ages(app)
+            views = app._celeriac.producer.broker().admin.peek("celery", 9)
+            return any(view.message.lane.startswith("limit:") for view in views)
+
+        # After a second, the worker's record no longer has the call in its old lane.
+        eventually(is_moved, WAIT_S)
+        time.sleep(1)
+        eventually(lambda: ages(app).get("fair_lock", 0) > time.time() - first_seen_at - 1, WAIT_S)
 
 
 def test_a_short_lane_of_a_limit_among_many_longer_ones_is_found_through_the_worker(redis_url, tmp_path, monkeypatch):
@@ -297,6 +321,67 @@ def test_the_wait_goes_on_after_a_worker_has_handed_a_call_back_or_nothing_was_r
 
     waited_s = time.time() - sent_at
     assert ages(app)["urgent.fair"] >= waited_s
+
+
+def move_next(app: Celeriac, headers: dict[str, object], properties: dict[str, object]) -> None:
+    """Move the next message to the lane of a limit as a worker does, with these further headers and properties."""
+    with closing(app._celeriac.make_broker()) as broker:
+        broker.open()
+        (delivery,) = broker.take(["celery"], 1, WAIT_S)
+        message = delivery.message
+        moved = msgspec.structs.replace(
+            message,
+            lane=limit_lane(message.task, "key"),
+            headers=msgspec.json.encode(msgspec.json.decode(message.headers) | headers),
+            properties=msgspec.json.encode(msgspec.json.decode(message.properties or b"{}") | properties),
+        )
+        broker.settle([Settlement(delivery.receipt, Ack(), follow_ups=(moved,))])
+
+
+@pytest.mark.one_store
+@pytest.mark.parametrize("retries", [0, 2])
+@pytest.mark.parametrize("task", ["urgent", "urgent.fair"])
+def test_the_wait_goes_on_after_a_move_to_another_lane(app, task, retries):
+    app.tasks[task].apply_async(("acme",), retries=retries)
+    sent_at = time.time()
+    ages(app)
+    time.sleep(0.05)
+    move_next(app, {}, {})
+
+    waited_s = time.time() - sent_at
+    assert ages(app)[task] >= waited_s
+
+
+@pytest.mark.one_store
+@pytest.mark.parametrize(
+    ("headers", "properties"),
+    [
+        pytest.param({"retries": 1}, {}, id="retry"),
+        pytest.param({"replaced_task_nesting": 1}, {}, id="replacement"),
+        pytest.param({"cancel_scope": "1798958400500"}, {}, id="new call with the id"),
+        pytest.param({}, {SNOOZES_PROPERTY: 1}, id="snooze"),
+        pytest.param({}, {COPY_PROPERTY: "next"}, id="durable wake"),
+    ],
+)
+def test_the_wait_begins_again_if_a_call_has_run_before_its_move(app, headers, properties):
+    app.tasks["urgent.fair"].delay("acme")
+    ages(app)
+    time.sleep(0.05)
+    began_at = time.time()
+    move_next(app, headers, properties)
+    assert ages(app)["urgent.fair"] <= time.time() - began_at
+
+
+@pytest.mark.one_store
+@pytest.mark.parametrize("restart", [resume_key, retry_by_hand])
+def test_a_move_does_not_bring_back_the_wait_before_a_resume_or_a_retry_by_hand(app, restart):
+    task_id = app.tasks["urgent.fair"].delay("acme").id
+    ages(app)
+    time.sleep(0.05)
+    began_at = time.time()
+    restart(app, task_id)
+    move_next(app, {}, {})
+    assert ages(app)["urgent.fair"] <= time.time() - began_at
 
 
 @pytest.mark.parametrize("skew_s", [-3600, 3600])

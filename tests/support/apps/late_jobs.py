@@ -31,6 +31,7 @@ def make_app(broker: str, state_store: str | None = None) -> Celeriac:
         "shared_rate": {"limits": [Limit("hourly", rate="1/h")], **fair},
         "key_rate": {"limits": [Limit("tenant", rate="1/h", by="tenant")]},
         "lock": {"limits": [Limit("mutex", max_concurrency=1, by="tenant")]},
+        "fair_lock": {"limits": [Limit("fair mutex", max_concurrency=1, by="tenant")], **fair},
         "worker_rate": {"rate_limit": "1/h"},
         "shared_of_two": {"limits": [Limit("slow", rate="1/h"), Limit("wide", rate="99/s", by="domain")], **fair},
         "key_of_two": {"limits": [Limit("quick", rate="99/s"), by_domain], **fair},

@@ -16,6 +16,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -31,13 +32,16 @@ from celeriac._core.model.ports.backlog import ScannedMessage
 from celeriac._core.monitoring.due_search import DueSearch, SearchStep
 from celeriac._core.monitoring.queue_age import fronts_of, has_outdated_time, view_ready_at
 from celeriac._core.monitoring.wait_restarts import read_restarts, restarted_at
-from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord
+from celeriac._core.monitoring.wait_starts import Sighting, WaitStarts
+from celeriac._core.monitoring.worker_registry import WorkerRecord
 from celeriac._core.runtime.batches import batched
 
 _NAMED_LANES_MAX = 20
 """How many of the lanes that workers name are read in one look."""
 _CHECKED_BATCH = 100
 """How many calls of a task are checked together for being revoked."""
+_CLAIMED_READ_MAX = 1000
+"""How many claimed messages are searched for a call that a worker holds."""
 
 
 class TaskAge(NamedTuple):
@@ -81,18 +85,6 @@ class CountedQueue(NamedTuple):
     """The POSIX time at which `lane_firsts` were read. Those of a long queue are reused for a while."""
 
 
-class _Sighting(NamedTuple):
-    """A call that was waiting at the POSIX time `seen_at`."""
-
-    message: Message
-    seen_at: float
-    due_at: float | None
-    """Since when it has waited by its own account, or None if that is not known."""
-    history: int
-    was_delivered: bool
-    is_with_worker: bool = False
-
-
 class _Known(NamedTuple):
     """What applies to all queues, read once for a round of looks."""
 
@@ -108,37 +100,6 @@ def is_paused(message: Message, paused_tasks: Collection[str], paused_lanes: Col
     if message.task in paused_tasks or message.lane in paused_lanes:
         return True
     return bool(paused_tasks and paused_lane_of(message, paused_tasks))
-
-
-class _WaitStarts:
-    """Since when the calls of one queue have waited, by their own account and by what earlier looks have shown."""
-
-    def __init__(self) -> None:
-        self._starts: dict[tuple[str, int, float | None], tuple[float, float]] = {}
-        """By the id, the history and the due time of a message, when its wait began and when it was last seen."""
-        self._complete_at = 0.0
-        """The POSIX time of the previous look if that has read the whole queue, and otherwise 0."""
-
-    def start_of(self, sighting: _Sighting, now: float) -> float:
-        """Return the POSIX time at which the wait of a call began, and remember it."""
-        key = sighting.message.id, sighting.history, sighting.due_at
-        start_at = self._starts[key][0] if key in self._starts else self._first_estimate(sighting)
-        self._starts[key] = (start_at, now)
-        return start_at
-
-    def _first_estimate(self, sighting: _Sighting) -> float:
-        if sighting.due_at is None:
-            return sighting.seen_at
-
-        # The due time is by the sender's clock, which may be wrong. But a new message has arrived between the previous
-        # look and this one. One that was delivered before may have been with a worker during that look.
-        earliest_at = 0.0 if sighting.was_delivered else self._complete_at
-        return min(max(sighting.due_at, earliest_at), sighting.seen_at)
-
-    def end_look(self, now: float, *, is_complete: bool) -> None:
-        """Forget the calls that are gone. One that a worker has just claimed takes a while to appear in its record."""
-        self._complete_at = now if is_complete else 0.0
-        self._starts = {key: times for key, times in self._starts.items() if times[1] > now - LOST_S}
 
 
 class OldestCallFinder:
@@ -158,7 +119,7 @@ class OldestCallFinder:
 
         self._lock = threading.Lock()
         self._searches: dict[str, DueSearch] = {}
-        self._starts: defaultdict[str, _WaitStarts] = defaultdict(_WaitStarts)
+        self._starts: defaultdict[str, WaitStarts] = defaultdict(WaitStarts)
 
     def find(
         self, queues: Sequence[CountedQueue], policies: Mapping[str, TaskPolicy], workers: Sequence[WorkerRecord]
@@ -198,7 +159,7 @@ class OldestCallFinder:
         search.follow(call.message.id for call in oldest if call.start_within_s)
         return oldest
 
-    def _at_fronts(self, queue: CountedQueue, now: float, known: _Known) -> Iterator[_Sighting]:
+    def _at_fronts(self, queue: CountedQueue, now: float, known: _Known) -> Iterator[Sighting]:
         """Yield the first calls of a queue's priorities, of its longest lanes, and of the lanes that workers name."""
         broker = self._broker()
         yield from _sightings(fronts_of(broker, queue.name) or (), now, known)
@@ -213,7 +174,7 @@ class OldestCallFinder:
             yield from (each._replace(due_at=None) for each in _sightings(firsts, now, known))
 
     def _unpaused_by_task(
-        self, queue: str, sightings: Sequence[_Sighting], now: float, known: _Known
+        self, queue: str, sightings: Sequence[Sighting], now: float, known: _Known
     ) -> Mapping[str, Sequence[OldestCall]]:
         """Return the calls that are not paused, each with its age."""
         lanes = self._broker().lanes
@@ -226,16 +187,21 @@ class OldestCallFinder:
             if is_paused(message, known.paused_tasks, paused_lanes):
                 continue
 
-            # A failure that is retried on RabbitMQ arrives as if it were new.
-            may_have_failed = sighting.was_delivered or sighting.is_with_worker
-            start_at = self._starts[queue].start_of(sighting, now)
+            start_at, earlier_lanes = self._starts[queue].start_of(sighting, now, partial(self._find_claimed, queue))
             if known.restarts:
-                start_at = max(start_at, restarted_at(known.restarts, message, may_have_failed=may_have_failed))
+                start_at = max(start_at, _last_restart_at(known.restarts, sighting, earlier_lanes))
 
             age_s = max(0.0, sighting.seen_at - start_at)
             start_within_s = known.start_within_s.get(message.task)
             by_task[message.task].append(OldestCall(message, age_s, start_within_s, sighting.is_with_worker))
         return by_task
+
+    def _find_claimed(self, queue: str, task_id: str) -> Message | None:
+        broker = self._broker()
+        if broker.lanes is None or broker.admin is None:
+            return None
+        views = broker.admin.peek(queue, _CLAIMED_READ_MAX, "claimed")
+        return next((view.message for view in views if view.message.id == task_id), None)
 
     def _oldest_of(self, calls: Sequence[OldestCall]) -> OldestCall | None:
         """Return the oldest of a task's calls. One that a worker will only discard is passed over before it is late."""
@@ -265,7 +231,15 @@ def start_within_by_task(policies: Mapping[str, TaskPolicy], workers: Iterable[W
     return {task: limit_s for task, limit_s in reported.items() if task not in policies} | own
 
 
-def _sightings(views: Iterable[PeekedMessage], seen_at: float, known: _Known) -> Iterator[_Sighting]:
+def _last_restart_at(restarts: Mapping[str, float], sighting: Sighting, earlier_lanes: Collection[str]) -> float:
+    """Return `restarted_at` for a call. The pause of a key may have held it in a lane that it has left since."""
+    # A failure that is retried arrives as if it were new on RabbitMQ, and so it does after a move to another lane.
+    may_have_failed = sighting.was_delivered or sighting.is_with_worker or bool(earlier_lanes)
+    messages = [sighting.message, *(msgspec.structs.replace(sighting.message, lane=lane) for lane in earlier_lanes)]
+    return max(restarted_at(restarts, message, may_have_failed=may_have_failed) for message in messages)
+
+
+def _sightings(views: Iterable[PeekedMessage], seen_at: float, known: _Known) -> Iterator[Sighting]:
     """Yield the due calls of known tasks among some messages. Any sender can invent names, and each would get a series."""
     for view in views:
         message = view.message
@@ -279,15 +253,15 @@ def _sightings(views: Iterable[PeekedMessage], seen_at: float, known: _Known) ->
         history = view.history if isinstance(view, ScannedMessage) else view.crashes
         was_delivered = view.attempt > 0
         is_outdated = has_outdated_time(policy, history=history, was_delivered=was_delivered)
-        yield _Sighting(message, seen_at, None if is_outdated else view_ready_at(view), history, was_delivered)
+        yield Sighting(message, seen_at, None if is_outdated else view_ready_at(view), history, was_delivered)
 
 
-def _held_by_workers(queue: str, known: _Known) -> Iterator[_Sighting]:
+def _held_by_workers(queue: str, known: _Known) -> Iterator[Sighting]:
     for worker in known.workers:
         for call in worker.held_calls:
             if call.queue == queue:
                 headers = msgspec.json.encode({"cancel_scope": call.cancel_scope})
                 message = Message(call.id, call.task, queue, headers=headers, body=b"", lane=call.lane)
-                yield _Sighting(
+                yield Sighting(
                     message, worker.seen_at, call.due_at, call.history, call.was_delivered, is_with_worker=True
                 )
