@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 import redis
 
-from celeriac import Celeriac, chain
+from celeriac import Celeriac, Limit, chain
 from celeriac._core.monitoring import counts
 from celeriac._core.monitoring.worker_registry import Holding, WorkerRegistry
 from celeriac.console import console_app
@@ -81,6 +81,30 @@ def test_tasks_that_wait_for_their_turn_a_limit_or_a_pause_are_blocked(app, caps
 
     app.operations.queues.pause("celery")
     assert (counts_of(app), age_s(app)) == ({"blocked": 16, "delayed": 1}, None)
+
+
+@pytest.mark.parametrize("by", [None, "host"])
+def test_a_long_backlog_that_is_not_set_aside_yet_is_blocked_by_its_limit(app, by):
+    limit = Limit("egress", rate="2/s", by=by)
+    deliver = app.task(name="deliver", fair_by="account", limits=[limit], shared=False)(lambda account, host: None)
+    deliver.delay_many([("a", "example.com")] * 300)
+    assert counts_of(app) == {"ready": 2, "blocked": 298}
+
+    # Even if none can start, one call stays ready, so that an autoscaler starts a worker for what is behind them.
+    app.operations.queues.pause_task("deliver")
+    assert counts_of(app) == {"ready": 1, "blocked": 299}
+
+    app.tasks["fair"].delay_many([("a",)] * 300)
+    assert 200 < counts_of(app)["ready"] < 400
+
+
+def test_a_backlog_stays_ready_while_workers_claim_its_first_messages(app, monkeypatch):
+    app.tasks["fair"].delay_many([("a",)] * 50)
+    lanes = app._celeriac.producer.broker().lanes
+    total, (lane,) = lanes.count_lanes("celery", 10)
+    # A database reads the first message after the count, when it may be gone.
+    monkeypatch.setattr(type(lanes), "count_lanes", lambda *_: (total, [lane._replace(first=None)]))
+    assert counts_of(app) == {"ready": 50}
 
 
 def test_lanes_beyond_those_that_are_examined_are_estimated(app, monkeypatch):

@@ -1,11 +1,13 @@
 -- Count the ready messages in the lanes of a queue.
--- KEYS: the prefix of Celeriac's own keys; the queue's first list. ARGV: the queue; the number of lanes to list.
--- Returns the number in all lanes, and for each of the longest its name, its number, the entry of its first message if that
--- is ready in the lane or else '', and the envelope of its first message if that is in the list or else ''.
+-- KEYS: the prefix of Celeriac's own keys; the queue's first list. ARGV: the queue; the number of lanes to list; the
+-- bytes of envelopes after which no more are read from lanes.
+-- Returns the number in all lanes, and for each of the longest its name, its number, and its first message if that is ready:
+-- either its entry and '', or '' and its envelope. A worker may have claimed the message before its entry is looked up.
 --@include longest_lanes
 local own = KEYS[1]
 local queue = ARGV[1]
 local limit = tonumber(ARGV[2])
+local bytes_left = tonumber(ARGV[3])
 local index = own .. 'lanes:' .. queue
 local ready = own .. 'lanes-ready:' .. queue
 local LOCKED_READ_MAX = 5000
@@ -53,7 +55,12 @@ for at = 1, math.min(#lanes, limit) do
     local entry = first_of(lane.name)
     local is_in_lane = not lane.listed and redis.call('HEXISTS', ready, entry) == 1
     local count = (lane.listed or is_in_lane or reads_locked) and lane.count or lane.count - 1
-    result[#result + 1] = {lane.name, count, is_in_lane and entry or '', lane.listed or ''}
+    local raw = lane.listed
+    if is_in_lane and bytes_left > 0 then
+      raw = redis.call('HGET', ready, entry)
+      bytes_left = bytes_left - #raw
+    end
+    result[#result + 1] = {lane.name, count, is_in_lane and not raw and entry or '', raw or ''}
   end
 end
 return result
