@@ -32,7 +32,7 @@ from celeriac._core.model.ports.backlog import ScannedMessage
 from celeriac._core.monitoring.due_search import DueSearch, SearchStep
 from celeriac._core.monitoring.queue_age import fronts_of, has_outdated_time, view_ready_at
 from celeriac._core.monitoring.wait_restarts import read_restarts, restarted_at
-from celeriac._core.monitoring.wait_starts import Sighting, WaitStarts
+from celeriac._core.monitoring.wait_starts import CallSighting, WaitStarts
 from celeriac._core.monitoring.worker_registry import WorkerRecord
 from celeriac._core.runtime.batches import batched
 
@@ -159,7 +159,7 @@ class OldestCallFinder:
         search.follow(call.message.id for call in oldest if call.start_within_s)
         return oldest
 
-    def _at_fronts(self, queue: CountedQueue, now: float, known: _Known) -> Iterator[Sighting]:
+    def _at_fronts(self, queue: CountedQueue, now: float, known: _Known) -> Iterator[CallSighting]:
         """Yield the first calls of a queue's priorities, of its longest lanes, and of the lanes that workers name."""
         broker = self._broker()
         yield from _sightings(fronts_of(broker, queue.name) or (), now, known)
@@ -174,7 +174,7 @@ class OldestCallFinder:
             yield from (each._replace(due_at=None) for each in _sightings(firsts, now, known))
 
     def _unpaused_by_task(
-        self, queue: str, sightings: Sequence[Sighting], now: float, known: _Known
+        self, queue: str, sightings: Sequence[CallSighting], now: float, known: _Known
     ) -> Mapping[str, Sequence[OldestCall]]:
         """Return the calls that are not paused, each with its age."""
         lanes = self._broker().lanes
@@ -231,7 +231,7 @@ def start_within_by_task(policies: Mapping[str, TaskPolicy], workers: Iterable[W
     return {task: limit_s for task, limit_s in reported.items() if task not in policies} | own
 
 
-def _last_restart_at(restarts: Mapping[str, float], sighting: Sighting, earlier_lanes: Collection[str]) -> float:
+def _last_restart_at(restarts: Mapping[str, float], sighting: CallSighting, earlier_lanes: Collection[str]) -> float:
     """Return `restarted_at` for a call. The pause of a key may have held it in a lane that it has left since."""
     # A failure that is retried arrives as if it were new on RabbitMQ, and so it does after a move to another lane.
     may_have_failed = sighting.was_delivered or sighting.is_with_worker or bool(earlier_lanes)
@@ -239,7 +239,7 @@ def _last_restart_at(restarts: Mapping[str, float], sighting: Sighting, earlier_
     return max(restarted_at(restarts, message, may_have_failed=may_have_failed) for message in messages)
 
 
-def _sightings(views: Iterable[PeekedMessage], seen_at: float, known: _Known) -> Iterator[Sighting]:
+def _sightings(views: Iterable[PeekedMessage], seen_at: float, known: _Known) -> Iterator[CallSighting]:
     """Yield the due calls of known tasks among some messages. Any sender can invent names, and each would get a series."""
     for view in views:
         message = view.message
@@ -253,15 +253,15 @@ def _sightings(views: Iterable[PeekedMessage], seen_at: float, known: _Known) ->
         history = view.history if isinstance(view, ScannedMessage) else view.crashes
         was_delivered = view.attempt > 0
         is_outdated = has_outdated_time(policy, history=history, was_delivered=was_delivered)
-        yield Sighting(message, seen_at, None if is_outdated else view_ready_at(view), history, was_delivered)
+        yield CallSighting(message, seen_at, None if is_outdated else view_ready_at(view), history, was_delivered)
 
 
-def _held_by_workers(queue: str, known: _Known) -> Iterator[Sighting]:
+def _held_by_workers(queue: str, known: _Known) -> Iterator[CallSighting]:
     for worker in known.workers:
         for call in worker.held_calls:
             if call.queue == queue:
                 headers = msgspec.json.encode({"cancel_scope": call.cancel_scope})
                 message = Message(call.id, call.task, queue, headers=headers, body=b"", lane=call.lane)
-                yield Sighting(
+                yield CallSighting(
                     message, worker.seen_at, call.due_at, call.history, call.was_delivered, is_with_worker=True
                 )

@@ -26,11 +26,15 @@ def _sent_at(head: Head) -> float | None:
     return None if head.retries or head.parent_id else created_at(head.id)
 
 
+def is_resumed(message: Message) -> bool:
+    """Return whether a message continues a task that has snoozed or was suspended."""
+    return COPY_BYTES in message.properties or SNOOZED_BYTES in message.properties
+
+
 def ready_at(message: Message, head: Head, known_sent_at: float | None = None) -> float | None:
     """Return the POSIX time from which a message could run, or None if that is not known."""
     # The id of a durable or snoozed task tells when it began, not when it was woken.
-    is_resumed = COPY_BYTES in message.properties or SNOOZED_BYTES in message.properties
-    at = known_sent_at or (None if is_resumed else _sent_at(head))
+    at = known_sent_at or (None if is_resumed(message) else _sent_at(head))
     return max(filter(None, (at, message.eta_at)), default=None)
 
 

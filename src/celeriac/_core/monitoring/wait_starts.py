@@ -11,16 +11,16 @@ call that was transferred from another broker, or whose id was made long before 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
 from celeriac._core.limits.kept_permits import stamp_of
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.marks.cancel_scope import CancelScope, scope_of
-from celeriac._core.model.marks.durable import COPY_BYTES
 from celeriac._core.model.marks.snoozes import snoozes_of
 from celeriac._core.model.message import Message
+from celeriac._core.monitoring.queue_age import is_resumed
 from celeriac._core.monitoring.worker_registry import LOST_S
 from celeriac._core.wire.headers import parse_header_timestamp
 
@@ -28,7 +28,7 @@ _STORING_S = 1.0
 """How long after its ETA a retry without a delay may be stored, and so become due."""
 
 
-class Sighting(NamedTuple):
+class CallSighting(NamedTuple):
     """A call that was waiting at the POSIX time `seen_at`."""
 
     message: Message
@@ -47,27 +47,19 @@ class WaitStart(NamedTuple):
     earlier_lanes: frozenset[str] = frozenset()
 
 
-class _Headers(msgspec.Struct):
-    task: str
-    """It is required, so that protocol 1, which has the other fields in its body, does not look like a first run."""
-    retries: int | None = None
-    replaced_task_nesting: int | None = None
-    eta: str | None = None
-
-
 class _RunMarks(NamedTuple):
     """What a move between lanes keeps, and what each message that follows a run changes."""
 
     retries: int
     replacements: int
     snoozes: int
-    durable_stamp: str
+    wake_stamp: str
     eta_at: float | None
     """The ETA in the headers. A move clears only `Message.eta_at`."""
 
     @property
     def is_first_run(self) -> bool:
-        return not (self.retries or self.replacements or self.snoozes or self.durable_stamp)
+        return not (self.retries or self.replacements or self.snoozes or self.wake_stamp)
 
 
 class _SeenMessage(NamedTuple):
@@ -96,7 +88,7 @@ class WaitStarts:
         self._complete_at = 0.0
         """The POSIX time of the previous look if that has read the whole queue, and otherwise 0."""
 
-    def start_of(self, sighting: Sighting, now: float, find_claimed: Callable[[str], Message | None]) -> WaitStart:
+    def start_of(self, sighting: CallSighting, now: float, find_claimed: Callable[[str], Message | None]) -> WaitStart:
         """Return when the wait of a call began, and remember it.
 
         `find_claimed` reads a claimed message by its id. It is called only if a worker holds a call that has changed lanes.
@@ -132,7 +124,7 @@ class WaitStarts:
         messages[key] = _SeenMessage(start, now, message.lane, scope, marks)
         return start
 
-    def _first_estimate(self, sighting: Sighting) -> float:
+    def _first_estimate(self, sighting: CallSighting) -> float:
         if sighting.due_at is None:
             return sighting.seen_at
 
@@ -166,15 +158,17 @@ def _awaits_same_run(marks: _RunMarks, earlier: _RunMarks | None, earlier_due_at
 
 def _marks_of(message: Message) -> _RunMarks | None:
     try:
-        headers = msgspec.json.decode(message.headers, type=_Headers)
-        eta_at = parse_header_timestamp(headers.eta, "eta")
+        headers = msgspec.json.decode(message.headers, type=dict[str, Any])
+        eta_at = parse_header_timestamp(headers.get("eta"), "eta")
     except (msgspec.MsgspecError, DecodeError, UnicodeDecodeError, RecursionError):  # a node reports a malformed one
+        return None
+    if "task" not in headers:  # protocol 1 counts retries in its body
         return None
 
     return _RunMarks(
-        retries=headers.retries or 0,
-        replacements=headers.replaced_task_nesting or 0,
+        retries=headers.get("retries") or 0,
+        replacements=headers.get("replaced_task_nesting") or 0,
         snoozes=snoozes_of(message),
-        durable_stamp=stamp_of(message) if COPY_BYTES in message.properties else "",
+        wake_stamp=stamp_of(message) if is_resumed(message) else "",
         eta_at=eta_at,
     )
