@@ -19,7 +19,8 @@ def counts(waiting: int = 0, succeeded: int = 0, failed: int = 0, cancelled: int
 
 def logged_actions(caplog: pytest.LogCaptureFixture) -> list[str]:
     """Return the action of each line that bundles have logged."""
-    return [vars(record)["action"] for record in caplog.records if record.name == "celeriac.bundles"]
+    actions = (vars(record).get("action", "") for record in caplog.records)
+    return [action for action in actions if action.startswith(("bundle_calls_", "bundle_page_"))]
 
 
 class Mailer:

@@ -24,7 +24,7 @@ from celeriac._features.bundles.members import as_members
 from celeriac._features.bundles.notes import Note, are_notes_ordered, make_note, send_note
 from celeriac._features.bundles.workers import refuse_old_workers
 
-log = logging.getLogger("celeriac.bundles")
+log = logging.getLogger("celeriac.client")
 
 _CALLS_PER_PUBLISH = 1000
 """The calls are published once this many have been collected. Those of one group or `delay_many` stay together."""

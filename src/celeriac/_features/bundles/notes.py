@@ -20,7 +20,7 @@ from celeriac._features.bundles.on_end import call_of
 from celeriac._features.bundles.pauses import end_pause
 from celeriac.canvas.signature import Signature
 
-log = logging.getLogger("celeriac.bundles")
+log = logging.getLogger("celeriac.worker")
 
 
 class Note(Struct, frozen=True, omit_defaults=True):
