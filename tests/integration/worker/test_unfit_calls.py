@@ -76,8 +76,10 @@ def test_an_unfit_call_waits_for_a_worker_that_it_fits(site, pool):
     eventually(lambda: old.output().count("is parked for a worker") == len(results))
     assert "unexpected keyword argument 'language'" in await_parked(site, results["once"])
     if "limited" in results:
-        site.app.task(name="release_jobs.limited", max_concurrency=1)(lambda: None)
-        assert "also has to wait for its concurrency limit" in await_parked(site, results["limited"])
+        site.app.task(name="release_jobs.limited", rate_limit=1, max_concurrency=1)(lambda: None)
+        reason = await_parked(site, results["limited"])
+        assert "also has to wait for its rate limit" in reason
+        assert "concurrency limit" not in reason  # that one is free
     eventually(lambda: {result.state for result in results.values()} == {"PENDING"})
     eventually(lambda: "parked_tasks" in {each.kind for each in site.app.operations.health.warnings()})
     assert old.stop() == 0
