@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 ADDITIONS = {
     "task": """aapply_async adelay adelay_many apply_async_on_commit call_runs_coroutine delay_many delay_on_commit
         progress snooze""",
-    "app": """asend_task batch batch_task history integration monitor_warnings operations queue_selection revoke
+    "app": """asend_task batch batch_task bundle history integration monitor_warnings operations queue_selection revoke
         schedules subtask""",
 }
 """Documented members, and defaults of Celery's options. What only the engine needs belongs in `_celeriac`."""
